@@ -1,7 +1,7 @@
 //! `./x lint`: runs all linters.
 
 mod layers;
-mod size;
+mod layout;
 
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -36,8 +36,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         }
     };
     check("layers", &layers::check);
-    check("size", &size::check);
     check("fmt", &|| fmt(args.fix));
+    check("layout", &layout::check);
     check("docs", &|| docs::check(&paths::root()));
     if shell::is_ci() {
         check("eBPF objects", &ebpf::verify);
