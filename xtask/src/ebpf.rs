@@ -182,6 +182,8 @@ fn compile() -> Result<PathBuf> {
         ])
         .current_dir(paths::root().join("ebpf/programs"))
         .env("CARGO_TARGET_DIR", &target_dir)
+        // An incremental build optimizes differently, and has given code that the verifier refuses.
+        .env("CARGO_INCREMENTAL", "0")
         .env("CARGO_ENCODED_RUSTFLAGS", flags.join(UNIT_SEPARATOR));
     run(&mut command).context("build the eBPF programs")?;
     let built = target_dir.join(TARGET).join("release/datapath");
