@@ -3,7 +3,6 @@
 mod layers;
 mod layout;
 
-use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
@@ -136,12 +135,4 @@ fn deny() -> Result<()> {
         shell::run(command.args(["check", "licenses", "bans", "sources"]))?;
     }
     Ok(())
-}
-
-/// Formats a path relative to the checkout.
-fn relative(path: &Path) -> String {
-    path.strip_prefix(paths::root())
-        .unwrap_or(path)
-        .display()
-        .to_string()
 }
