@@ -12,6 +12,8 @@ for kernel in ${SKEP_VM_KERNELS:-debian-12 debian-13 newest}; do
         # In a mount namespace, systemd does not follow each network namespace that a test creates.
         if said=$(on c "SKEP_PROGRAM_POOL=/sys/fs/bpf/pool timeout 900 unshare --mount /root/netns --exact $test" 2>&1); then
             step "ok $test"
+        elif missing=$(echo "$said" | grep -o 'this test requires .*'); then
+            step "skipped $test: $missing"
         else
             step "FAILED $test: $said"
             failed="$failed $kernel:$test"

@@ -20,6 +20,7 @@ mod budget;
 mod churn;
 mod client;
 mod crafted;
+mod host;
 mod plant;
 mod probe;
 mod service;
@@ -33,6 +34,7 @@ pub use client::{
     there_and_back,
 };
 pub use crafted::Crafted;
+pub use host::{has_interface_type, require};
 pub use plant::{
     delete_element, detach, drop_all, forget_flows, let_all_connect, rewriter, write_element,
     xdp_pass_all,

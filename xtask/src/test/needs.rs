@@ -16,7 +16,7 @@ struct Need {
     in_ci: bool,
 }
 
-const NEEDS: [Need; 2] = [
+const NEEDS: [Need; 9] = [
     Need {
         what: "root",
         tests: "package(skep-e2e) | package(skep-netns) | package(skep-lab) | test(generated_objects_disturb_nobody) \
@@ -32,6 +32,50 @@ const NEEDS: [Need; 2] = [
         what: "root and a kernel with project quotas",
         tests: "test(a_volume_cannot_become_larger_than_its_quota)",
         is_met: has_quotas,
+        in_ci: false,
+    },
+    Need {
+        what: "a kernel with WireGuard",
+        tests: "package(skep-netns) & test(the_tunnel_works_inside_wireguard)",
+        is_met: || can_add_interface("type wireguard"),
+        in_ci: false,
+    },
+    Need {
+        what: "a kernel without WireGuard",
+        tests: "package(skep-netns) & test(a_kernel_without_wireguard)",
+        is_met: || !can_add_interface("type wireguard"),
+        in_ci: false,
+    },
+    Need {
+        what: "a kernel with netkit",
+        tests: "package(skep-netns) & test(known_flows_leave_from_the_netkit_device)",
+        is_met: || can_add_interface("type netkit"),
+        in_ci: false,
+    },
+    Need {
+        what: "a kernel without netkit",
+        tests: "package(skep-netns) & test(a_kernel_without_netkit)",
+        is_met: || !can_add_interface("type netkit"),
+        in_ci: false,
+    },
+    Need {
+        what: "a kernel with BIG TCP for IPv4",
+        tests: "package(skep-netns) & test(/^big_tcp::ipv4/)",
+        is_met: has_big_tcp_for_ipv4,
+        in_ci: false,
+    },
+    Need {
+        what: "a kernel with BIG TCP for VXLAN",
+        tests: "package(skep-netns) & test(/^big_tcp::.*tunnel/)",
+        is_met: || {
+            can_add_interface("type vxlan external && ip link set probe gso_max_size 180000")
+        },
+        in_ci: false,
+    },
+    Need {
+        what: "two CPUs",
+        tests: "package(skep-netns) & test(/^rewrites::/)",
+        is_met: || std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() > 1),
         in_ci: false,
     },
 ];
@@ -95,6 +139,18 @@ pub(super) fn filterset(has_long: bool) -> String {
 
 fn exist(files: &[&str]) -> bool {
     files.iter().all(|file| Path::new(file).exists())
+}
+
+/// Tries to create the interface `probe`, which is removed with its network namespace.
+fn can_add_interface(arguments: &str) -> bool {
+    let script = format!("ip link add probe {arguments}");
+    read(Command::new("unshare").args(["--net", "sh", "-c", &script])).is_ok()
+}
+
+/// Linux has it since 6.3. Older kernels accept the setting, so it cannot be probed.
+fn has_big_tcp_for_ipv4() -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    !release.starts_with("6.1.") && !release.starts_with("6.2.")
 }
 
 /// Tries to mount a file system with project quotas. The mount ends with its namespace.

@@ -8,9 +8,10 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket,
 };
 use skep_abi::Metric;
-use skep_netmodel::RoutingMode::{Native, Vxlan};
+use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netns::{
-    Cluster, INTERFACE, OUTSIDE, OUTSIDE_V6, Setup, call, call_at, there_and_back, write_sysctl,
+    Cluster, INTERFACE, OUTSIDE, OUTSIDE_V6, Setup, call, call_at, require, there_and_back,
+    write_sysctl,
 };
 use skep_testkit::{Netns, wait_until};
 
@@ -85,60 +86,77 @@ fn carries_big_packets(client: &Netns, mut stream: TcpStream) {
 }
 
 #[test]
-fn big_tcp_packets_are_forwarded_and_translated() {
-    // IPv4 has BIG TCP since Linux 6.3.
+fn ipv4_is_forwarded_and_translated() {
+    forwards_and_translates(Native, 0);
+}
+
+#[test]
+fn ipv6_is_forwarded_and_translated() {
+    forwards_and_translates(Native, 1);
+}
+
+#[test]
+fn ipv4_crosses_the_tunnel() {
+    forwards_and_translates(Vxlan, 0);
+}
+
+#[test]
+fn ipv6_crosses_the_tunnel() {
+    forwards_and_translates(Vxlan, 1);
+}
+
+/// `family` is 0 for IPv4, and 1 for IPv6.
+fn forwards_and_translates(routing: RoutingMode, family: usize) {
+    // Older kernels accept the size for IPv4, and ignore it.
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-    let first_family = usize::from(release.starts_with("6.1.") || release.starts_with("6.2."));
-    for routing in [Native, Vxlan] {
-        let cluster = Cluster::new(&Setup {
-            routing,
-            ..Setup::default()
-        });
-        if routing == Vxlan
-            && !cluster
-                .nodes
-                .iter()
-                .all(|node| allow_big_packets(&node.netns, skep_cni::OVERLAY))
-        {
-            return eprintln!(
-                "only native routing was tested: this kernel, like Linux 6.12, has no BIG TCP for VXLAN"
-            );
-        }
-        assert!(allow_big_packets(&cluster.outside, INTERFACE));
+    let is_old = release.starts_with("6.1.") || release.starts_with("6.2.");
+    require(
+        family == 1 || !is_old,
+        "BIG TCP for IPv4, which came with Linux 6.3",
+    );
+
+    let cluster = Cluster::new(&Setup {
+        routing,
+        ..Setup::default()
+    });
+    if routing == Vxlan {
         for node in &cluster.nodes {
-            assert!(
-                allow_big_packets(&node.netns, INTERFACE)
-                    && allow_big_packets(&node.pods[0].netns, "eth0")
-            );
-            serve(node, &[cluster.pod(0, 0)], false);
-        }
-        enter_at(&cluster, 1);
-        let pod = &cluster.pod(1, 0).netns;
-        for (family, outside) in [OUTSIDE, OUTSIDE_V6]
-            .into_iter()
-            .enumerate()
-            .skip(first_family)
-        {
-            for to in [cluster.pod(0, 0).addresses[family], outside] {
-                carries_big_packets(pod, call(pod, to).unwrap().2);
-            }
-            let service = SocketAddr::new(ADDRESSES[family], 80);
-            carries_big_packets(
-                &cluster.outside,
-                call_at(&cluster.outside, service).unwrap().2,
+            require(
+                allow_big_packets(&node.netns, skep_cni::OVERLAY),
+                "a kernel with BIG TCP for VXLAN",
             );
         }
-        for metric in [
-            Metric::DropMalformed,
-            Metric::DropNoRoute,
-            Metric::Rejected,
-            Metric::PodToStack,
-        ] {
-            assert!(
-                cluster.nodes.iter().all(|node| node.counter(metric) == 0),
-                "{routing}: {}",
-                metric.name()
-            );
-        }
+    }
+    assert!(allow_big_packets(&cluster.outside, INTERFACE));
+    for node in &cluster.nodes {
+        assert!(
+            allow_big_packets(&node.netns, INTERFACE)
+                && allow_big_packets(&node.pods[0].netns, "eth0")
+        );
+        serve(node, &[cluster.pod(0, 0)], false);
+    }
+    enter_at(&cluster, 1);
+    let pod = &cluster.pod(1, 0).netns;
+    let outside = [OUTSIDE, OUTSIDE_V6][family];
+    for to in [cluster.pod(0, 0).addresses[family], outside] {
+        carries_big_packets(pod, call(pod, to).unwrap().2);
+    }
+    let service = SocketAddr::new(ADDRESSES[family], 80);
+    carries_big_packets(
+        &cluster.outside,
+        call_at(&cluster.outside, service).unwrap().2,
+    );
+
+    for metric in [
+        Metric::DropMalformed,
+        Metric::DropNoRoute,
+        Metric::Rejected,
+        Metric::PodToStack,
+    ] {
+        assert!(
+            cluster.nodes.iter().all(|node| node.counter(metric) == 0),
+            "{routing}: {}",
+            metric.name()
+        );
     }
 }

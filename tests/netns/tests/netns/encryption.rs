@@ -1,5 +1,4 @@
-//! The tunnel inside WireGuard. On a kernel without it, only failing closed is tested;
-//! `./x vm test datapath` runs the rest.
+//! The tunnel inside WireGuard.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,8 +7,8 @@ use skep_cni::WireGuard;
 use skep_netmodel::RoutingMode::Vxlan;
 use skep_netmodel::{NodeSpec, Protocol, PublicKey, plan_routing, plan_wireguard};
 use skep_netns::{
-    Cluster, Member, POD_PORT, Setup, backend, call, call_at, datagrams, datagrams_at, node_port,
-    service, there_and_back,
+    Cluster, Member, POD_PORT, Setup, backend, call, call_at, datagrams, datagrams_at,
+    has_interface_type, node_port, require, service, there_and_back,
 };
 
 use crate::policy::rises;
@@ -61,15 +60,38 @@ fn sync(cluster: &Cluster) -> Vec<usize> {
     used
 }
 
+fn encrypted_cluster(over_ipv6: bool) -> Cluster {
+    Cluster::new(&Setup {
+        routing: Vxlan,
+        is_encrypted: true,
+        over_ipv6,
+        ..Setup::default()
+    })
+}
+
 #[test]
-fn the_tunnel_works_only_inside_wireguard() {
+fn a_kernel_without_wireguard_is_reported() {
+    let cluster = encrypted_cluster(false);
+    require(
+        !has_interface_type(&cluster, "wireguard"),
+        "a kernel without WireGuard",
+    );
+
+    let Some(Err(error)) = &cluster.nodes[0].wireguard else {
+        panic!("the node reports no error");
+    };
+    assert!(
+        error
+            .to_string()
+            .starts_with("the kernel has no WireGuard: "),
+        "{error}"
+    );
+}
+
+#[test]
+fn nothing_passes_in_the_clear() {
     for over_ipv6 in [false, true] {
-        let cluster = Cluster::new(&Setup {
-            routing: Vxlan,
-            is_encrypted: true,
-            over_ipv6,
-            ..Setup::default()
-        });
+        let cluster = encrypted_cluster(over_ipv6);
         let [first, second] = [0, 1].map(|it| &cluster.nodes[it]);
         let [client, server] = [0, 1].map(|it| cluster.pod(it, 0));
         let send =
@@ -109,14 +131,25 @@ fn the_tunnel_works_only_inside_wireguard() {
             drop(datagrams(&first.netns, 0, to).send(b"x"))
         });
         route("del");
-        if let Some(Err(error)) = &first.wireguard {
-            return assert!(
-                error
-                    .to_string()
-                    .starts_with("the kernel has no WireGuard: "),
-                "{error}"
-            );
-        }
+    }
+}
+
+#[test]
+fn the_tunnel_works_inside_wireguard() {
+    for over_ipv6 in [false, true] {
+        let cluster = encrypted_cluster(over_ipv6);
+        require(
+            has_interface_type(&cluster, "wireguard"),
+            "a kernel with WireGuard",
+        );
+        let [first, second] = [0, 1].map(|it| &cluster.nodes[it]);
+        let [client, server] = [0, 1].map(|it| cluster.pod(it, 0));
+        let via = second
+            .spec
+            .addresses
+            .iter()
+            .find(|it| it.is_ipv4())
+            .unwrap();
 
         cluster
             .nodes

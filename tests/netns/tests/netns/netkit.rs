@@ -1,17 +1,28 @@
-//! Pods with netkit interfaces. On a kernel without them, this tests the fallback to veths.
+//! Pods with netkit interfaces, and the fallback to veths.
 
 use std::net::SocketAddr;
 use std::thread;
 use std::time::Duration;
 
-use skep_netns::{Cluster, OUTSIDE, Setup, call, call_at, there_and_back};
+use skep_netns::{
+    Cluster, OUTSIDE, Setup, call, call_at, has_interface_type, require, there_and_back,
+};
 use skep_testkit::cluster::read;
 
 use crate::announce::{ADDRESSES, serve};
 use crate::reordering::enter_at;
 
 #[test]
-fn known_flows_leave_from_the_netkit_device_or_pods_get_veths() {
+fn known_flows_leave_from_the_netkit_device() {
+    pods_ask_for_netkit(true);
+}
+
+#[test]
+fn pods_get_veths_on_a_kernel_without_netkit() {
+    pods_ask_for_netkit(false);
+}
+
+fn pods_ask_for_netkit(has_netkit: bool) {
     let cluster = Cluster::new(&Setup {
         netkit: true,
         pods: 2,
@@ -19,10 +30,13 @@ fn known_flows_leave_from_the_netkit_device_or_pods_get_veths() {
     });
     let node = &cluster.nodes[0];
     let pod = &cluster.pod(0, 0).netns;
-    let has_netkit = cluster
-        .switch
-        .ip(&["link", "add", "probe", "type", "netkit"])
-        .is_ok();
+    let kernel = if has_netkit {
+        "a kernel with netkit"
+    } else {
+        "a kernel without netkit"
+    };
+    require(has_interface_type(&cluster, "netkit") == has_netkit, kernel);
+
     let details = read(
         pod.command("ip")
             .unwrap()

@@ -10,8 +10,8 @@ use skep_abi::{
 use skep_bpf::Gateway;
 use skep_netmodel::Protocol;
 use skep_netns::{
-    Cluster, Crafted, Member, OUTSIDE, Setup, backend, cluster_ip, node_port, rewriter, service,
-    write_element,
+    Cluster, Crafted, Member, OUTSIDE, Setup, backend, cluster_ip, node_port, require, rewriter,
+    service, write_element,
 };
 
 use crate::policy::set_policy;
@@ -23,6 +23,11 @@ const REREADS: u64 = 20;
 
 #[test]
 fn no_program_acts_on_a_torn_or_reused_value() {
+    // Nothing runs beside a program on a single CPU.
+    require(
+        std::thread::available_parallelism().unwrap().get() > 1,
+        "two CPUs",
+    );
     let cluster = Cluster::new(&Setup {
         nodes: 1,
         pods: 4,
@@ -93,14 +98,8 @@ fn stress(node: &Member, map: &MapSpec, packets: &[Crafted]) {
         .iter()
         .map(|packet| (packet, packet.run(&kernel).unwrap()))
         .collect();
-    // Nothing runs beside a program on a single CPU.
-    let count = if std::thread::available_parallelism().unwrap().get() > 1 {
-        PACKETS_MAX
-    } else {
-        100
-    };
     let send = || {
-        for (number, (packet, result)) in expected.iter().cycle().take(count).enumerate() {
+        for (number, (packet, result)) in expected.iter().cycle().take(PACKETS_MAX).enumerate() {
             assert_eq!(
                 packet.run(&kernel).as_ref(),
                 Some(result),
