@@ -16,10 +16,29 @@ const SKEP: &str = "skep";
 pub struct Contest<'a> {
     /// Skep's measurement.
     pub ours: &'a Row,
-    /// Skep's ratio to the peer, oriented so that Skep loses above 1.
-    pub deficit: f64,
-    /// Table cells: Skep's median, the peer's name, its median, and the ratio, bold if Skep loses.
-    pub cells: [String; 4],
+    /// The same measurement of the best peer.
+    pub peer: &'a Row,
+    /// How many times as good as the peer Skep is, whatever the unit. Skep loses below 1.
+    pub advantage: f64,
+    /// Whether the difference is larger than the noise.
+    pub is_certain: bool,
+}
+
+impl Contest<'_> {
+    /// Skep's median and the peer's, with their units.
+    pub fn medians(&self) -> [String; 2] {
+        [self.ours, self.peer].map(|row| scaled(median(row), row.unit))
+    }
+
+    /// Skep's result over the peer's, in bold if Skep loses.
+    fn ratio_cell(&self, noise: &Noise) -> String {
+        let text = ratio(self.ours, self.peer, noise.share(self.ours)).map(|(text, _)| text);
+        if self.advantage < 1.0 {
+            format!("**{}**", text.as_deref().unwrap_or("worse"))
+        } else {
+            text.unwrap_or_default()
+        }
+    }
 }
 
 /// All measurements that both Skep and a peer have. The reference is not a peer.
@@ -80,8 +99,8 @@ pub fn markdown(results: &Results) -> String {
             .into_iter()
             .filter(|(name, _)| !common.contains_key(name))
             .collect();
-        let [.., ratio] = contest(results, rows, &noise)
-            .map(|contest| contest.cells)
+        let ratio = contest(results, rows, &noise)
+            .map(|contest| contest.ratio_cell(&noise))
             .unwrap_or_default();
         let samples = rows
             .iter()
@@ -159,20 +178,15 @@ fn contest<'a>(results: &Results, rows: &[&'a Row], noise: &Noise) -> Option<Con
         median(ours) / median(peer)
     };
     let deficit = cost(ours.over(peer).map_or(of_medians, |ratio| ratio.median));
-    let ratio = match ratio(ours, peer, noise.share(ours)).map(|(text, _)| text) {
-        text if deficit > 1.0 => format!("**{}**", text.as_deref().unwrap_or("worse")),
-        text => text.unwrap_or_default(),
+    let is_certain = match ratio(ours, peer, noise.share(ours)) {
+        Some((_, is_certain)) => is_certain,
+        None => median(ours) != median(peer),
     };
-    let cells = [
-        scaled(median(ours), ours.unit),
-        peer.subject.clone(),
-        scaled(median(peer), peer.unit),
-        ratio,
-    ];
     Some(Contest {
         ours,
-        deficit,
-        cells,
+        peer,
+        advantage: deficit.recip(),
+        is_certain,
     })
 }
 

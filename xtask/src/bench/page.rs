@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use skep_benchmark::{Contest, Results, contests, describe, draw_plots, markdown};
+use skep_benchmark::{Contest, Results, Row, Unit, contests, describe, draw_plots, markdown};
 
 use super::catalog::{BENCHMARKS, Benchmark};
 use super::record;
@@ -13,59 +13,66 @@ use super::record;
 const PAGE: &str = "docs/results/benchmarks.md";
 const START: &str = "<!-- results: `./x docs` writes this part. -->\n";
 const END: &str = "<!-- results: end -->\n";
-const LARGE: &str = "family=IPv4 services=10000";
 
-/// The README's rows: benchmark, metric, settings and label. Those of `dispatch` are at [`LARGE`].
-const HEADLINES: [[&str; 4]; 14] = [
-    [
-        "dispatch",
-        "connect_p50",
-        "path=other-node",
-        "`connect()` between nodes, with 10,000 Services",
-    ],
-    [
-        "dispatch",
-        "connect_p50",
-        "path=outside",
-        "`connect()` through a node port",
-    ],
-    [
-        "dispatch",
-        "round_trip_p50",
-        "path=other-node",
-        "A round trip between nodes",
-    ],
-    ["dispatch", "program_all", "", "Programming all Services"],
-    [
-        "dispatch",
-        "program_one",
-        "",
-        "Programming one changed endpoint",
-    ],
-    [
-        "chart",
-        "changed_endpoint",
-        "",
-        "Time until a changed endpoint answers",
-    ],
-    [
-        "chart",
-        "connect_p50",
-        "path=other-node",
-        "`connect()` between nodes",
-    ],
-    ["balancing", "dead_node_failures", "", "Failed connections"],
-    ["dns", "queries", "outstanding=32", "Queries"],
-    ["ingress", "requests", "case=http1", "HTTP/1.1 requests"],
-    ["api", "create_rate", "", "Creates"],
-    [
-        "store",
-        "put_rate",
-        "clients=512 members=3",
-        "Puts with three members",
-    ],
-    ["scheduler", "pods_rate", "scenario=plain", "Pods bound"],
-    ["node", "start_time", "pods=1", "Starting a pod"],
+/// A row of the README's table.
+struct Headline {
+    label: &'static str,
+    benchmark: &'static str,
+    metric: &'static str,
+    /// The settings that select one of the metric's rows, separated by spaces.
+    settings: &'static str,
+}
+
+/// At most eight, so that the table can be read at a glance.
+const HEADLINES: [Headline; 8] = [
+    Headline {
+        label: "Connecting to a pod on the same node",
+        benchmark: "dispatch",
+        metric: "connect_p50",
+        settings: "family=IPv4 services=10000 path=same-node",
+    },
+    Headline {
+        label: "Connecting to a pod on another node",
+        benchmark: "dispatch",
+        metric: "connect_p50",
+        settings: "family=IPv4 services=10000 path=other-node",
+    },
+    Headline {
+        label: "Connecting from outside the cluster",
+        benchmark: "dispatch",
+        metric: "connect_p50",
+        settings: "family=IPv4 services=10000 path=outside",
+    },
+    Headline {
+        label: "A round trip between nodes",
+        benchmark: "dispatch",
+        metric: "round_trip_p50",
+        settings: "family=IPv4 services=10000 path=other-node",
+    },
+    Headline {
+        label: "Applying one changed endpoint",
+        benchmark: "dispatch",
+        metric: "program_one",
+        settings: "family=IPv4 services=10000",
+    },
+    Headline {
+        label: "Answering DNS queries",
+        benchmark: "dns",
+        metric: "queries",
+        settings: "outstanding=32",
+    },
+    Headline {
+        label: "Creating API objects",
+        benchmark: "api",
+        metric: "create_rate",
+        settings: "",
+    },
+    Headline {
+        label: "Starting a pod",
+        benchmark: "node",
+        metric: "start_time",
+        settings: "pods=1",
+    },
 ];
 
 pub(crate) fn write(root: &Path) -> Result<()> {
@@ -127,18 +134,16 @@ fn outdated(root: &Path) -> Result<Vec<(PathBuf, String)>> {
                 plot.title, plot.name
             )
         });
-        let rows: String = runs
-            .iter()
-            .map(|(benchmark, run)| headlines(benchmark, run))
-            .collect();
         let text = format!(
-            "{}| Benchmark | Measurement | Skep | Best peer | Its result | Ratio |\n|---|---|--:|---|--:|--:|\n{rows}\n\
-             Bold ratios are where Skep loses, and `≈` marks a difference within the noise. Ratios are computed round\n\
-             by round, so they can differ from the quotient of the medians.\n\
-             `kube-proxy-1ns` has a `minSyncPeriod` of 1 ns. All hosts were network\n\
-             namespaces on one machine with {} CPUs. See [all results]({PAGE}) and their method.\n{build}",
+            "{}{}\n\
+             The first five rows are with 10,000 Services. A speedup above 1 means that Skep is \
+             faster, and `≈` marks one within the noise.\n\
+             Speedups are computed round by round. All hosts were network namespaces on one \
+             machine with {} CPUs.\n{build}\n{}See [all results]({PAGE}) and their method.\n",
             plot.unwrap_or_default(),
-            dispatch.host.cpus
+            headlines(&runs),
+            dispatch.host.cpus,
+            losses(&runs),
         );
         files.push(replaced(root.join("README.md"), &text)?);
     }
@@ -180,60 +185,84 @@ fn build(runs: &[(&Benchmark, Results)]) -> Result<String> {
     Ok(text)
 }
 
-/// A benchmark's rows in the README, with its largest loss.
-fn headlines(benchmark: &Benchmark, run: &Results) -> String {
-    let all = contests(run);
-    let size = if benchmark.name == "dispatch" {
-        LARGE
-    } else {
-        ""
-    };
-    let mut shown: Vec<(String, &Contest)> = Vec::new();
-    for [_, metric, at, label] in HEADLINES
-        .into_iter()
-        .filter(|[name, ..]| *name == benchmark.name)
-    {
-        let found = all
+/// The README's table. A headline without results is left out.
+fn headlines(runs: &[(&Benchmark, Results)]) -> String {
+    let mut table = "| | Skep | Fastest peer | Speedup |\n|---|--:|---|--:|\n".to_owned();
+    for headline in &HEADLINES {
+        let contest = runs
             .iter()
-            .filter(|contest| contest.ours.metric == metric)
-            .find(|contest| {
-                let own = describe(&contest.ours.settings);
-                at.split_whitespace()
-                    .chain(size.split_whitespace())
-                    .all(|wanted| own.split(' ').any(|it| it == wanted))
-            });
-        shown.extend(found.map(|contest| (label.to_owned(), contest)));
+            .filter(|(benchmark, _)| benchmark.name == headline.benchmark)
+            .flat_map(|(_, run)| contests(run))
+            .find(|contest| headline.selects(contest.ours));
+        if let Some(contest) = contest {
+            let [ours, theirs] = contest.medians();
+            let peer = &contest.peer.subject;
+            let speedup = speedup(&contest);
+            table += &format!(
+                "| {} | {ours} | {theirs} ({peer}) | {speedup} |\n",
+                headline.label
+            );
+        }
     }
-    let worst = all
-        .iter()
-        .filter(|contest| contest.deficit > 1.0)
-        .max_by(|a, b| a.deficit.total_cmp(&b.deficit));
-    if let Some(worst) = worst.filter(|worst| shown.iter().all(|(_, contest)| contest != worst)) {
-        shown.push((loss_label(worst), worst));
-    }
-    shown
-        .iter()
-        .map(|(label, it)| {
-            format!(
-                "| {} | {label} | {} |\n",
-                benchmark.title,
-                it.cells.join(" | ")
-            )
-        })
-        .collect()
+    table
 }
 
-fn loss_label(loss: &Contest) -> String {
-    let settings = describe(&loss.ours.settings);
-    let settings = if settings.is_empty() {
-        settings
-    } else {
-        format!(" (`{settings}`)")
-    };
-    format!(
-        "Largest loss: {}{settings}",
-        loss.ours.metric.replace('_', " ")
-    )
+impl Headline {
+    fn selects(&self, row: &Row) -> bool {
+        let settings = describe(&row.settings);
+        let has = |wanted: &str| settings.split(' ').any(|it| it == wanted);
+        row.metric == self.metric && self.settings.split_whitespace().all(has)
+    }
+}
+
+fn speedup(contest: &Contest) -> String {
+    let about = if contest.is_certain { "" } else { "≈ " };
+    let decimals = if contest.advantage < 10.0 { 1 } else { 0 };
+    format!("{about}{:.decimals$}×", contest.advantage)
+}
+
+/// A sentence that names every kind of measurement in which a peer wins by more than the noise.
+fn losses(runs: &[(&Benchmark, Results)]) -> String {
+    let mut parts = Vec::new();
+    for (benchmark, run) in runs {
+        let kinds: BTreeSet<_> = contests(run)
+            .iter()
+            .filter(|contest| contest.is_certain && contest.advantage < 1.0)
+            .map(|contest| kind(contest.ours))
+            .collect();
+        if !kinds.is_empty() {
+            let anchor = benchmark.title.to_lowercase().replace(' ', "-");
+            let name = benchmark
+                .title
+                .replacen("The ", "the ", 1)
+                .replacen("An ", "an ", 1);
+            let kinds = Vec::from_iter(kinds).join(", ");
+            parts.push(format!("[{name}]({PAGE}#{anchor}) ({kinds})"));
+        }
+    }
+    match parts.as_slice() {
+        [] => String::new(),
+        [only] => format!("**Skep loses** some measurements of {only}.\n"),
+        [others @ .., last] => {
+            format!(
+                "**Skep loses** some measurements of\n{} and\n{last}.\n",
+                others.join(",\n")
+            )
+        }
+    }
+}
+
+/// What a row measures, in plain words.
+fn kind(row: &Row) -> &'static str {
+    match row.unit {
+        Unit::Bytes | Unit::Mebibytes => "memory",
+        Unit::PerSecond | Unit::Gigabits => "throughput",
+        Unit::Count | Unit::Ratio => "failures",
+        _ if row.metric.ends_with("_cpu") => "CPU time",
+        _ if row.metric.ends_with("_start") => "startup time",
+        _ if row.metric.contains("_p99") => "tail latency",
+        _ => "latency",
+    }
 }
 
 /// A file with `text` between its marks.
@@ -247,7 +276,7 @@ fn replaced(path: PathBuf, text: &str) -> Result<(PathBuf, String)> {
 
 #[cfg(test)]
 mod tests {
-    use skep_benchmark::{Plot, PlotKind, Row, Unit};
+    use skep_benchmark::{Plot, PlotKind};
 
     use super::*;
     use crate::bench::catalog::find;
@@ -293,8 +322,24 @@ mod tests {
         );
         measure(root, "api", "sha256:b");
         write(root).unwrap();
-        let rows = "| The API server | Creates | 8/s | peer | 2/s | 4.000 |\n\
-                    | The API server | Largest loss: get rate | 1/s | peer | 2/s | **0.500** |\n\n";
-        assert!(text("README.md").contains(rows), "{}", text("README.md"));
+        let readme = text("README.md");
+        let only_row = "|--:|\n| Creating API objects | 8/s | 2/s (peer) | 4.0× |\n\n";
+        let loss = "[the API server](docs/results/benchmarks.md#the-api-server) (throughput).";
+        assert!(
+            readme.contains(only_row) && readme.contains(loss),
+            "{readme}"
+        );
+    }
+
+    #[test]
+    fn a_shorter_time_is_a_speedup_too() {
+        let mut run = Results::begin("skep-bench", "node", "?");
+        let row = |(subject, ms)| {
+            Row::new(subject, "start_time", Unit::Milliseconds, vec![ms; 6]).with("pods", 1)
+        };
+        run.rows.extend([("skep", 10.0), ("peer", 250.0)].map(row));
+        let runs = [(find("node").unwrap(), run)];
+        assert!(headlines(&runs).ends_with("| 10 ms | 250 ms (peer) | 25× |\n"));
+        assert_eq!(losses(&runs), "");
     }
 }
