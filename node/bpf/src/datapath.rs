@@ -9,6 +9,7 @@ pub(crate) mod policy;
 pub(crate) mod pool;
 pub(crate) mod remote;
 pub(crate) mod report;
+pub(crate) mod reported;
 pub(crate) mod route_mtu;
 pub(crate) mod sweep;
 pub(crate) mod takeover;
@@ -18,7 +19,7 @@ pub(crate) mod watch;
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::net::IpAddr;
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -36,19 +37,23 @@ use skep_abi::{
 use skep_netmodel::{Change, Edit, RemoteSpec, ServiceSpec};
 use skep_tables::{Difference, Full, Limits, Plan, Tables};
 
-use crate::error::Context as _;
+use crate::datapath::reported::Reports;
+use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
+use crate::inspect::sockets::RemovedBackend;
 use crate::kernel::clsact::Clsact;
 use crate::kernel::grace::GracePeriods;
+use crate::kernel::interface::interface_index;
 use crate::kernel::mapped::MappedRows;
+use crate::kernel::pin::Pins;
 use crate::kernel::{probe, sys};
 use crate::loader::load::Programs;
 use crate::loader::migrate::{Migration, TableSet};
 use crate::loader::options::{Options, Sizes};
-use crate::loader::pin::Pins;
 use crate::loader::tracepoint::trace_drops;
+use crate::loader::uplink::InterfaceSpec;
+use crate::loader::xdp::Xdp;
 use crate::loader::{attach, grow, uplink};
-use crate::{DebugLines, EndpointSpec, Error, InterfaceSpec, RemovedBackend, Xdp};
 
 #[expect(
     clippy::disallowed_types,
@@ -67,7 +72,7 @@ pub struct Datapath {
     state: PoisoningMutex<State>,
     /// Held during a policy transaction, and taken before `state`.
     pub(crate) policy_writer: Mutex<()>,
-    reports: report::Reports,
+    reports: Reports,
     following: Arc<AtomicBool>,
     _lock: Flock<File>,
 }
@@ -167,7 +172,7 @@ impl Datapath {
             overlay: options
                 .overlay
                 .as_deref()
-                .map(attach::interface_index)
+                .map(interface_index)
                 .transpose()?,
             wireguard: attach::wireguard_interfaces(),
             xdp: options.xdp,
@@ -190,7 +195,7 @@ impl Datapath {
             inspector: RwLock::new(Arc::new(inspector)),
             state: PoisoningMutex::new(state),
             policy_writer: Mutex::default(),
-            reports: report::Reports::default(),
+            reports: Reports::default(),
             following: Arc::default(),
             _lock: lock,
         })
@@ -284,112 +289,6 @@ impl Datapath {
         self.repair_wait_device()
     }
 
-    /// Replaces all cluster prefixes in the kernel with these. Returns the number of entries
-    /// written or deleted.
-    ///
-    /// # Errors
-    /// A map is full and cannot grow, or a write fails. The call can be repeated.
-    pub fn sync_remotes(&self, specs: &[RemoteSpec]) -> Result<usize, Error> {
-        let ops = self.with_growth(|state, inspector| {
-            state.remotes = Some(specs.to_vec());
-            state.config.pod_cidrs = remote::own_pod_cidrs(&state.config, specs);
-            inspector.maps.config.put(&0, &state.config)?;
-            remote::sync(&inspector.maps, specs)
-        })?;
-        self.complete(TableSet::Remotes)?;
-        Ok(ops)
-    }
-
-    /// Prefixes of the cluster that differ from those of the last [`Datapath::sync_remotes`].
-    ///
-    /// # Errors
-    /// The map cannot be read.
-    pub fn verify_remotes(&self) -> Result<Vec<Difference>, Error> {
-        let state = self.state();
-        state.remotes.as_ref().map_or_else(
-            || Ok(Vec::new()),
-            |specs| remote::verify(&self.inspect().maps, specs),
-        )
-    }
-
-    /// Writes the prefixes of the last [`Datapath::sync_remotes`] again.
-    ///
-    /// # Errors
-    /// As for [`Datapath::sync_remotes`].
-    pub fn repair_remotes(&self) -> Result<(), Error> {
-        let specs = self.state().remotes.clone();
-        specs.map_or(Ok(()), |specs| self.sync_remotes(&specs).map(drop))
-    }
-
-    /// Adds or changes a local pod. Returns its id, which stays the same for an address. Call it in
-    /// the node's network namespace.
-    ///
-    /// # Errors
-    /// The pod's interface is gone, or a map cannot be written.
-    pub fn upsert_endpoint(&self, spec: &EndpointSpec) -> Result<u32, Error> {
-        self.with_growth(|state, inspector| {
-            let enforced = spec
-                .addresses
-                .iter()
-                .filter_map(|address| state.enforced.get(address));
-            let flags = enforced.fold(0, |all, flags| all | flags);
-            endpoint::upsert(&inspector.maps, spec, flags)
-        })
-    }
-
-    /// Removes a local pod with all its addresses and connections; `false` if none was known.
-    ///
-    /// # Errors
-    /// A map cannot be written.
-    pub fn remove_endpoint(&self, addresses: &[IpAddr]) -> Result<bool, Error> {
-        let one_at_a_time = self.state();
-        let was_known = endpoint::remove(&self.inspect().maps, addresses)?;
-        drop(one_at_a_time);
-        addresses
-            .iter()
-            .try_for_each(|address| self.sweep_connections(Some(*address)))?;
-        Ok(was_known)
-    }
-
-    /// Attaches the programs to the host side of a pod's veth. Idempotent.
-    ///
-    /// # Errors
-    /// The interface is gone, or the kernel rejects a program.
-    pub fn attach_pod_interface(&self, ifindex: u32) -> Result<(), Error> {
-        let state = self.state();
-        // During a migration, pods keep the programs of the earlier version.
-        if state.migration.is_some() && attach::has_pod(&self.pins, ifindex)? {
-            return Ok(());
-        }
-        // A new attachment waits for an RCU grace period, which must not delay all other updates.
-        let programs = Arc::clone(&state.programs);
-        drop(state);
-        attach::attach_pod(&self.pins, &programs, ifindex)?;
-        let state = self.state();
-        if Arc::ptr_eq(&programs, &state.programs) {
-            return Ok(());
-        }
-        // A map was resized meanwhile.
-        attach::attach_pod(&self.pins, &state.programs, ifindex)
-    }
-
-    /// Detaches the programs of a pod's veth, which may be gone already. If it is not, this waits
-    /// for RCU grace periods.
-    ///
-    /// # Errors
-    /// A link cannot be detached, or its pin removed.
-    pub fn detach_pod_interface(&self, ifindex: u32) -> Result<(), Error> {
-        attach::detach_pod(&self.pins, ifindex)
-    }
-
-    /// Switches the programs' debug lines on or off.
-    ///
-    /// # Errors
-    /// The map cannot be written.
-    pub fn debug(&self, on: bool) -> Result<(), Error> {
-        self.set_flag(CONFIG_DEBUG, on)
-    }
-
     /// Sets whether packets for pods need a route lookup, because the host has routing rules, or
     /// routes that override Skep's.
     ///
@@ -403,17 +302,6 @@ impl Datapath {
         let mut state = self.state();
         state.config.flags = state.config.flags & !flag | if on { flag } else { 0 };
         self.inspect().maps.config.put(&0, &state.config)
-    }
-
-    /// Follows the programs' debug lines, for one reader at a time. Needs a Tokio runtime with I/O.
-    ///
-    /// # Errors
-    /// There is another reader, or the log cannot be opened.
-    pub fn debug_lines(&self) -> Result<DebugLines, Error> {
-        let programs = Arc::clone(&self.state().programs);
-        let info: sys::ProgInfo = sys::info(programs.get("connect4").as_fd())
-            .context(|| "inspect program connect4".to_owned())?;
-        DebugLines::follow(info.id, &self.following)
     }
 
     /// Backends that services have lost since the last call, for [`Inspector::end_stale_flows`],
@@ -542,7 +430,7 @@ impl Datapath {
     /// copy. All programs are loaded again, which takes as long as at the start.
     pub(crate) fn grow(&self, state: &mut State, full: Full) -> Result<(), Error> {
         let start = Instant::now();
-        let entries = grow::replace(&self.pins, &self.inspect(), full.clone())?;
+        let entries = grow::replace(&self.pins, &self.inspect().maps, full.clone())?;
         let capacity = self.inspect().maps.names.info()?.max_entries;
         let needed = state.tables.last_id();
         let names = (needed >= capacity && full.map != NAMES.name).then_some(Full {
@@ -552,7 +440,7 @@ impl Datapath {
         });
         // Loading takes most of the time. If one of these fails, the next attempt reports it.
         for other in state.tables.take_also_full().into_iter().chain(names) {
-            if let Ok(to) = grow::replace(&self.pins, &self.inspect(), other.clone()) {
+            if let Ok(to) = grow::replace(&self.pins, &self.inspect().maps, other.clone()) {
                 tracing::info!(
                     map = other.map,
                     from = other.capacity,
@@ -790,7 +678,7 @@ fn write_config(
         nat_port_max: *nat_ports.end(),
         overlay: attach_points.overlay.unwrap_or(0),
         vni: OVERLAY_VNI,
-        tunnel_port: if options.tunnel_port == crate::TUNNEL_PORT {
+        tunnel_port: if options.tunnel_port == skep_abi::TUNNEL_PORT {
             0
         } else {
             options.tunnel_port

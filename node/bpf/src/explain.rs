@@ -21,10 +21,11 @@ use skep_abi::{
 };
 use skep_tables::{MapEntry, Show};
 
+use crate::error::Error;
 use crate::explain::trial::Trial;
+use crate::inspect::Inspector;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::stack::{in_netns, is_listening, route};
-use crate::{Error, Inspector};
 
 /// A connection to explain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,81 +11,37 @@ pub(crate) mod events;
 pub(crate) mod history;
 pub(crate) mod hook;
 pub(crate) mod kernel_drops;
-mod neighbours;
+mod neighbors;
 pub(crate) mod policy;
+pub(crate) mod programs;
 mod raw;
+pub(crate) mod remote;
 pub(crate) mod sockets;
 pub(crate) mod stats;
+pub(crate) mod waiting;
 
-use std::collections::HashMap;
-use std::io;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
 
 use skep_abi::{
-    AFFINITY, ANNOUNCED, Affinity, AffinityKey, Announced, AnnouncedKey, BACKENDS, BLOCKS,
-    BackendKey, BlockPrefix, CAPTURE_FILTER, CONFIG, CONNECTIONS, CONNTRACK, CT_INDEX, Config,
-    Counter, CtEntry, DOMAINS, EGRESS, ENDPOINTS, Egress, Endpoint, FlowWatch, IDENTITIES,
-    INTERFACES, IPCACHE, Interface, Ip, MAGLEV, MAPS, METRICS, Mac, MaglevRow, MapKind, MapSpec,
-    Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NODE_ADDRS, NODE_OWN, Name, NameKey, Origin,
-    POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, PORT_RANGES, Peer, PodNetns,
-    PolicyEpoch, PolicyPrefix, PolicyRow, PortPrefix, PrefixKey, RESOLVED, ROUND_ROBIN, ROUTE_MTU,
-    RangeTarget, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, SOURCES, SVC, SVC_STATS,
-    ServiceStats, SourcePrefix, Svc, SvcKey, TRAFFIC, Tuple, UDP_ORIGIN, UdpOriginKey, Versioned,
-    WATCHES, WRITES,
+    AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, CAPTURE_FILTER, CONNECTIONS, CONNTRACK, Config, DOMAINS,
+    EGRESS, ENDPOINTS, IDENTITIES, INTERFACES, IPCACHE, MAGLEV, MAPS, Mac, MaglevRow, MapKind,
+    MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NODE_ADDRS, NODE_OWN, POD_NETNS, POLICY,
+    POLICY_HITS, PORT_RANGES, RESOLVED, ROUND_ROBIN, ROUTE_MTU, SOURCES, SVC, SVC_STATS, Svc,
+    TRAFFIC, UDP_ORIGIN,
 };
 use skep_netmodel::ServiceTranslation;
 use skep_tables::{Dump, ServiceRow, decode_frontends, decode_services};
 
-use crate::Error;
-use crate::datapath::endpoint;
-use crate::error::Context as _;
-use crate::inspect::hook::program_info;
-use crate::kernel::mapped::MappedRows;
-use crate::kernel::sys;
-use crate::kernel::table::{Table, possible_cpus};
-use crate::loader::attach::{
-    AT_NETKIT, LINK_CGROUP, LINK_CLSACT, LINK_NETKIT, LINK_TCX, LINK_XDP, TCX_EGRESS, TCX_INGRESS,
-    find, link_info,
-};
-use crate::loader::pin::Pins;
+use crate::error::{Context as _, Error};
+use crate::maps::Maps;
 
-/// The maps that the daemon reads and writes.
-#[derive(Debug)]
-pub(crate) struct Maps {
-    pub(crate) services: Table<SvcKey, Svc>,
-    pub(crate) connections: Table<BackendKey, i32>,
-    pub(crate) round_robin: Table<u32, u32>,
-    pub(crate) sources: Table<SourcePrefix, u32>,
-    pub(crate) port_ranges: Table<PortPrefix, RangeTarget>,
-    pub(crate) endpoints: Table<Ip, Endpoint>,
-    pub(crate) pod_netns: Table<u64, PodNetns>,
-    pub(crate) ipcache: Table<PrefixKey, Remote>,
-    pub(crate) node_addresses: Table<Ip, u32>,
-    pub(crate) interfaces: Table<u32, Interface>,
-    pub(crate) route_mtus: Table<RoutePrefix, u32>,
-    pub(crate) announced: Table<AnnouncedKey, Announced>,
-    pub(crate) egress: Table<Ip, Egress>,
-    pub(crate) config: Table<u32, Config>,
-    pub(crate) names: Table<NameKey, Name>,
-    pub(crate) identities: Table<Ip, Versioned<Peer>>,
-    pub(crate) blocks: Table<BlockPrefix, Versioned<u32>>,
-    pub(crate) policy: Table<PolicyPrefix, Versioned<PolicyRow>>,
-    pub(crate) policy_version: Table<u32, u64>,
-    pub(crate) domains: Table<Name, u32>,
-    pub(crate) resolved: Table<ResolvedKey, Resolved>,
-    pub(crate) policy_state: Table<u32, PolicyEpoch>,
-    pub(crate) ct_index: Table<Tuple, CtEntry>,
-    metrics: Table<u32, Counter>,
-    pub(crate) udp_origin: Table<UdpOriginKey, Origin>,
-    pub(crate) stats: Table<u32, ServiceStats>,
-    pub(crate) policy_hits: Table<RuleKey, u64>,
-    pub(crate) watches: Table<u32, FlowWatch>,
-    pub(crate) affinity: Table<AffinityKey, Affinity>,
-}
+use crate::kernel::mapped::MappedRows;
+use crate::kernel::pin::Pins;
+use crate::kernel::sys;
+use crate::kernel::table::possible_cpus;
 
 /// A node's datapath in the kernel.
 #[derive(Debug)]
@@ -134,29 +90,6 @@ pub struct MapRow {
     pub memory_bytes: u64,
 }
 
-/// An attached program.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ProgramRow {
-    /// The name.
-    pub name: String,
-    /// The id in the kernel.
-    pub id: u32,
-    /// `cgroup connect4`, `tcx ingress` and the like.
-    pub attach: String,
-    /// Interface index, for tcx and XDP programs.
-    pub ifindex: Option<u32>,
-    /// Cgroup id, for cgroup programs.
-    pub cgroup_id: Option<u64>,
-    /// Instructions that the verifier processed.
-    pub verified_insns: u32,
-    /// Bytes of machine code.
-    pub jited_bytes: u32,
-    /// Number of runs, if the kernel counts them (`kernel.bpf_stats_enabled`).
-    pub run_count: u64,
-    /// Time of all runs, in nanoseconds.
-    pub run_time_ns: u64,
-}
-
 /// A counter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CounterRow {
@@ -175,39 +108,7 @@ impl Inspector {
     /// A map is not pinned, or has another layout than this version.
     pub fn open(pin_dir: &Path) -> Result<Self, Error> {
         let pins = Pins::new(pin_dir);
-        let writes = Arc::new(MappedRows::open(&pins, &WRITES, true)?);
-        let maps = Maps {
-            services: Table::new(pins.require_map(&SVC)?, SVC).announced(&writes),
-            connections: Table::new(pins.require_map(&CONNECTIONS)?, CONNECTIONS),
-            round_robin: Table::new(pins.require_map(&ROUND_ROBIN)?, ROUND_ROBIN),
-            sources: Table::new(pins.require_map(&SOURCES)?, SOURCES),
-            port_ranges: Table::new(pins.require_map(&PORT_RANGES)?, PORT_RANGES),
-            endpoints: Table::new(pins.require_map(&ENDPOINTS)?, ENDPOINTS).announced(&writes),
-            pod_netns: Table::new(pins.require_map(&POD_NETNS)?, POD_NETNS).announced(&writes),
-            ipcache: Table::new(pins.require_map(&IPCACHE)?, IPCACHE),
-            node_addresses: Table::new(pins.require_map(&NODE_ADDRS)?, NODE_ADDRS)
-                .announced(&writes),
-            interfaces: Table::new(pins.require_map(&INTERFACES)?, INTERFACES).announced(&writes),
-            route_mtus: Table::new(pins.require_map(&ROUTE_MTU)?, ROUTE_MTU),
-            announced: Table::new(pins.require_map(&ANNOUNCED)?, ANNOUNCED).announced(&writes),
-            egress: Table::new(pins.require_map(&EGRESS)?, EGRESS).announced(&writes),
-            config: Table::new(pins.require_map(&CONFIG)?, CONFIG),
-            names: Table::new(pins.require_map(&NAMES)?, NAMES),
-            identities: Table::new(pins.require_map(&IDENTITIES)?, IDENTITIES).announced(&writes),
-            blocks: Table::new(pins.require_map(&BLOCKS)?, BLOCKS),
-            policy: Table::new(pins.require_map(&POLICY)?, POLICY),
-            policy_version: Table::new(pins.require_map(&POLICY_VERSION)?, POLICY_VERSION),
-            domains: Table::new(pins.require_map(&DOMAINS)?, DOMAINS),
-            resolved: Table::new(pins.require_map(&RESOLVED)?, RESOLVED),
-            policy_state: Table::new(pins.require_map(&POLICY_STATE)?, POLICY_STATE),
-            ct_index: Table::new(pins.require_map(&CT_INDEX)?, CT_INDEX),
-            metrics: Table::new(pins.require_map(&METRICS)?, METRICS),
-            udp_origin: Table::new(pins.require_map(&UDP_ORIGIN)?, UDP_ORIGIN),
-            stats: Table::new(pins.require_map(&SVC_STATS)?, SVC_STATS),
-            policy_hits: Table::new(pins.require_map(&POLICY_HITS)?, POLICY_HITS),
-            watches: Table::new(pins.require_map(&WATCHES)?, WATCHES),
-            affinity: Table::new(pins.require_map(&AFFINITY)?, AFFINITY),
-        };
+        let maps = Maps::open(&pins)?;
         Ok(Self { pins, maps })
     }
 
@@ -311,7 +212,11 @@ impl Inspector {
     /// A map cannot be read.
     pub fn endpoints(&self) -> Result<Vec<EndpointRow>, Error> {
         let names = self.names(NAME_ENDPOINT)?;
-        let per_packet = endpoint::per_packet(&self.maps)?;
+        let namespaces = self.maps.pod_netns.dump()?.into_iter();
+        let per_packet: HashSet<u32> = namespaces
+            .filter(|(_, pod)| pod.is_per_packet != 0)
+            .map(|(_, pod)| pod.endpoint)
+            .collect();
         let translation = |id| {
             if per_packet.contains(&id) {
                 ServiceTranslation::Packet
@@ -367,93 +272,12 @@ impl Inspector {
         Ok(rows)
     }
 
-    /// The attached programs, by the names of their pins.
-    ///
-    /// # Errors
-    /// A pin cannot be read.
-    pub fn programs(&self) -> Result<Vec<ProgramRow>, Error> {
-        let mut rows = Vec::new();
-        for name in self.pins.links()? {
-            let path = self.pins.link(&name);
-            let what = || format!("inspect {}", path.display());
-            let Some(link) = link_info(&path).context(what)? else {
-                continue;
-            };
-            rows.extend(
-                program_info(link.prog_id)
-                    .context(what)?
-                    .map(|program| program_row(&name, &link, &program)),
-            );
-        }
-        Ok(rows)
-    }
-
-    /// The attached programs, with run counts and run time over an interval. Enabling the kernel's
-    /// stats costs about 30 ns per run.
-    ///
-    /// # Errors
-    /// As for [`Inspector::programs`].
-    pub fn sample_programs(&self, interval: Duration) -> Result<Vec<ProgramRow>, Error> {
-        let _counting = sys::enable_stats().context(|| "enable eBPF run time stats".to_owned())?;
-        let before = self.programs()?;
-        std::thread::sleep(interval);
-        let mut rows = self.programs()?;
-        for row in &mut rows {
-            if let Some(previous) = before.iter().find(|it| it.id == row.id) {
-                row.run_count -= previous.run_count.min(row.run_count);
-                row.run_time_ns -= previous.run_time_ns.min(row.run_time_ns);
-            }
-        }
-        Ok(rows)
-    }
-
     /// The datapath configuration.
     ///
     /// # Errors
     /// The map cannot be read.
     pub fn config(&self) -> Result<Config, Error> {
         Ok(self.maps.config.get(&0)?.unwrap_or_default())
-    }
-
-    /// Runs the program of a pinned link, for example `pod_7`, on an Ethernet frame. The frame
-    /// comes from the interface `ifindex` in the calling thread's network namespace. Maps and
-    /// counters change as with any packet, but nothing is sent. Returns the verdict of the program,
-    /// and `packet` is the result.
-    ///
-    /// # Errors
-    /// There is no such pinned link, or the frame is too short.
-    pub fn test_run(&self, link: &str, packet: &mut Vec<u8>, ifindex: u32) -> Result<i32, Error> {
-        self.time_run(link, packet, ifindex, 1)
-            .map(|(verdict, _)| verdict)
-    }
-
-    /// As [`Inspector::test_run`], repeated on the resulting packet. Also returns the time of one
-    /// run.
-    ///
-    /// # Errors
-    /// As for [`Inspector::test_run`].
-    pub fn time_run(
-        &self,
-        link: &str,
-        packet: &mut Vec<u8>,
-        ifindex: u32,
-        times: u32,
-    ) -> Result<(i32, Duration), Error> {
-        let path = self.pins.link(link);
-        let what = || format!("run {}", path.display());
-        let missing = || io::Error::from(io::ErrorKind::NotFound);
-        let info = link_info(&path)
-            .and_then(|link| link.ok_or_else(missing))
-            .context(what)?;
-        let program = sys::program_by_id(info.prog_id).context(what)?;
-        let mut context = sys::RunContext::default();
-        if info.kind == LINK_XDP {
-            // `data_end` and `ingress_ifindex`
-            (context[1], context[3]) = (packet.len() as u32, ifindex);
-        } else {
-            context[10] = ifindex;
-        }
-        sys::test_run(program.as_fd(), packet, &context, times).context(what)
     }
 
     /// The counters, in the order of their numbers.
@@ -575,56 +399,6 @@ fn table_end(frontend: &Svc) -> u32 {
     frontend
         .maglev
         .saturating_add(frontend.slots.div_ceil(MaglevRow::SLOTS as u32))
-}
-
-fn program_row(pin: &str, link: &sys::LinkInfo, info: &sys::ProgInfo) -> ProgramRow {
-    let name = info
-        .name
-        .split(|&byte| byte == 0)
-        .next()
-        .unwrap_or_default();
-    let (attach, ifindex, cgroup_id) = match link.kind {
-        LINK_CGROUP => (
-            format!("cgroup {}", pin.trim_start_matches("cgroup_")),
-            None,
-            Some(link.target),
-        ),
-        LINK_TCX | LINK_CLSACT => {
-            let direction = match (link.target >> 32) as u32 {
-                TCX_INGRESS => "ingress",
-                TCX_EGRESS => "egress",
-                _ => "unknown",
-            };
-            let hook = if link.kind == LINK_TCX {
-                "tcx"
-            } else {
-                "clsact"
-            };
-            (
-                format!("{hook} {direction}"),
-                Some(link.target as u32),
-                None,
-            )
-        }
-        LINK_NETKIT => (
-            "netkit peer".to_owned(),
-            find(&AT_NETKIT, pin).map(|(ifindex, ..)| ifindex),
-            None,
-        ),
-        LINK_XDP => ("xdp".to_owned(), Some(link.target as u32), None),
-        kind => (format!("link type {kind}"), None, None),
-    };
-    ProgramRow {
-        name: String::from_utf8_lossy(name).into_owned(),
-        id: info.id,
-        attach,
-        ifindex,
-        cgroup_id,
-        verified_insns: info.verified_insns,
-        jited_bytes: info.jited_len,
-        run_count: info.run_count,
-        run_time_ns: info.run_time_ns,
-    }
 }
 
 /// Memory of a map. Only the descriptor's information in `/proc` has it.

@@ -1,14 +1,17 @@
-//! The kernel's interfaces: bpf(2), maps, netlink and the clock.
+//! The kernel's interfaces: bpf(2), maps, pins, netlink and the clock.
 
 pub(crate) mod btf;
 pub(crate) mod clock;
 pub(crate) mod clsact;
 pub(crate) mod drop_reasons;
 pub(crate) mod grace;
+pub(crate) mod interface;
 pub(crate) mod mapped;
 pub(crate) mod netfilter;
 pub(crate) mod netlink;
+pub(crate) mod pin;
 pub(crate) mod probe;
+pub(crate) mod ring;
 pub(crate) mod sock_diag;
 pub(crate) mod stack;
 pub(crate) mod sys;

@@ -7,12 +7,15 @@
 //!
 //! | module | what |
 //! |---|---|
-//! | `kernel` | system calls, netlink and typed maps |
+//! | `kernel` | system calls, netlink, pins and typed maps |
+//! | `maps` | all maps of a node, opened by their pins |
 //! | `loader` | loads, pins, attaches and replaces programs and maps |
-//! | `datapath` | the writer: all methods of [`Datapath`] |
 //! | `inspect` | the reader: [`Inspector`] |
 //! | `maintenance` | changes to connections, sockets and resolved names, which need only the pins |
+//! | `datapath` | the writer: all methods of [`Datapath`] |
 //! | `explain` | the simulator: [`Explainer`] |
+//!
+//! A module imports only from those before it in this table.
 //!
 //! The pin directory in bpffs has `maps/NAME` and `links/NAME`, and `former/NAME` while maps of
 //! another layout are being filled. A pinned link keeps its program, and a program its maps.
@@ -32,15 +35,17 @@ mod inspect;
 mod kernel;
 mod loader;
 mod maintenance;
+mod maps;
 
 pub use datapath::announce::{Gateway, Memberships};
 pub use datapath::balance::{Drift, Suspects};
 pub use datapath::debug::DebugLines;
 pub use datapath::endpoint::EndpointSpec;
-pub use datapath::remote::RemoteRow;
-pub use datapath::report::{FLOW_WAITING, WaitEvent};
+pub use datapath::report::WaitEvent;
+pub use datapath::reported::FLOW_WAITING;
 pub use datapath::takeover::Phase;
-pub use datapath::wait::{Sender, WaitingPacket, WaitingPackets, remove_wait_device};
+pub use datapath::wait::remove_wait_device;
+pub use datapath::watch::FlowEvents;
 pub use datapath::{Applied, Datapath};
 pub use error::Error;
 pub use explain::{ExplainContext, Explainer, Explanation, Outcome, Question, Step, Verdict};
@@ -49,17 +54,21 @@ pub use inspect::affinity::AffinityRow;
 pub use inspect::balance::{Location, Open, OpenConnections};
 pub use inspect::capture::{CapturedPacket, PacketCapture};
 pub use inspect::conntrack::{ConnectionCounts, ConnectionRow, SnatPorts};
-pub use inspect::events::{FlowEvents, event_time, netns_cookies};
+pub use inspect::events::{event_time, netns_cookies};
 pub use inspect::kernel_drops::KernelDrops;
+pub use inspect::programs::ProgramRow;
+pub use inspect::remote::RemoteRow;
 pub use inspect::sockets::{RemovedBackend, UdpSocketId};
 pub use inspect::stats::ServiceStatsRow;
-pub use inspect::{CounterRow, EndpointRow, Inspector, MapRow, ProgramRow};
+pub use inspect::waiting::{Sender, WaitingPacket, WaitingPackets};
+pub use inspect::{CounterRow, EndpointRow, Inspector, MapRow};
 pub use kernel::drop_reasons::reason_name;
 pub use kernel::netfilter::{disable_kube_proxy_rules, has_kube_proxy_rules};
+pub use kernel::pin::pin_dir;
 pub use kernel::probe::probe_kernel;
 pub use kernel::stack::NeighbourRow;
+pub use loader::detach::detach_all;
 pub use loader::options::{MapSizes, Options, Sizes, Timeouts};
-pub use loader::pin::{detach_all, pin_dir};
 pub use loader::uplink::InterfaceSpec;
 pub use loader::xdp::Xdp;
 pub use maintenance::age::{HasWrapped, Wrapping};

@@ -1,12 +1,13 @@
 //! Loads, pins, attaches and replaces programs and maps.
 
 pub(crate) mod attach;
+pub(crate) mod detach;
 pub(crate) mod grow;
 pub(crate) mod layout;
 pub(crate) mod load;
 pub(crate) mod migrate;
+pub(crate) mod object;
 pub(crate) mod options;
-pub(crate) mod pin;
 pub(crate) mod tracepoint;
 pub(crate) mod uplink;
 pub(crate) mod xdp;

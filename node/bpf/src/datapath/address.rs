@@ -5,8 +5,10 @@ use std::net::IpAddr;
 
 use skep_abi::{Ip, NODE_OWN, NODE_POD, NODE_SECONDARY};
 
+use crate::datapath::Datapath;
+use crate::error::Error;
+use crate::loader::uplink::InterfaceSpec;
 use crate::loader::{attach, uplink};
-use crate::{Datapath, Error, InterfaceSpec};
 
 /// Addresses of secondary interfaces in `NODE_ADDRS`. Masquerading to further ones is only slower.
 const SECONDARY_MAX: usize = 512;

@@ -10,9 +10,9 @@ use nix::sys::socket::{self, AddressFamily, LinkAddr, MsgFlags, SockFlag, SockTy
 use skep_abi::{Announced, AnnouncedKey, CONFIG_EGRESS, Egress, Ip, PrefixKey};
 use skep_logic::{REPLY_MAX, Reply, Solicitation};
 
-use crate::error::Context as _;
+use crate::datapath::Datapath;
+use crate::error::{Context as _, Error};
 use crate::kernel::clock::now_s;
-use crate::{Datapath, Error};
 
 /// How a pod's packets leave the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,13 +5,12 @@ use std::net::SocketAddr;
 
 use aya::maps::{MapData, RingBuf};
 use skep_abi::{BackendKey, SUSPECTS};
-use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::OpenConnections;
-use crate::error::Context as _;
-use crate::inspect::events::{next_item, open_ring};
-use crate::{Datapath, Error};
+use crate::datapath::Datapath;
+use crate::error::{Context as _, Error};
+use crate::inspect::balance::OpenConnections;
+use crate::kernel::ring::{next_item, watch_ring};
 
 /// Reads the backends that have accepted no connection for a while. There must be only one reader.
 pub struct Suspects(AsyncFd<RingBuf<MapData>>);
@@ -56,12 +55,7 @@ impl Datapath {
     /// # Errors
     /// The buffer cannot be mapped.
     pub fn suspects(&self) -> Result<Suspects, Error> {
-        let ring = open_ring(&self.pins, &SUSPECTS)?;
-        // SAFETY: the ring owns its descriptor and keeps it until the registration is dropped.
-        let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) };
-        ring.map(Suspects)
-            .map_err(|error| error.into_parts().1)
-            .context(|| "watch for suspect backends".to_owned())
+        watch_ring(&self.pins, &SUSPECTS).map(Suspects)
     }
 
     /// Corrects `CONNECTIONS`, which is off after an upgrade or while it was full, and

@@ -1,16 +1,19 @@
 //! Debug lines of the programs.
 
 use std::collections::VecDeque;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use aya_log::EbpfLogger;
 use parking_lot::Mutex;
+use skep_abi::CONFIG_DEBUG;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::Error;
-use crate::error::Context as _;
+use crate::datapath::Datapath;
+use crate::error::{Context as _, Error};
+use crate::kernel::sys;
 
 /// Lines that are kept for a slow reader. The oldest are dropped first.
 const LINES_MAX: usize = 4096;
@@ -67,6 +70,27 @@ impl DebugLines {
             ready.get_inner_mut().flush();
             ready.clear_ready();
         }
+    }
+}
+
+impl Datapath {
+    /// Switches the programs' debug lines on or off.
+    ///
+    /// # Errors
+    /// The map cannot be written.
+    pub fn debug(&self, on: bool) -> Result<(), Error> {
+        self.set_flag(CONFIG_DEBUG, on)
+    }
+
+    /// Follows the programs' debug lines, for one reader at a time. Needs a Tokio runtime with I/O.
+    ///
+    /// # Errors
+    /// There is another reader, or the log cannot be opened.
+    pub fn debug_lines(&self) -> Result<DebugLines, Error> {
+        let programs = Arc::clone(&self.state().programs);
+        let info: sys::ProgInfo = sys::info(programs.get("connect4").as_fd())
+            .context(|| "inspect program connect4".to_owned())?;
+        DebugLines::follow(info.id, &self.following)
     }
 }
 

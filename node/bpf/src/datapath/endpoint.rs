@@ -4,15 +4,17 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use skep_abi::{Endpoint, Ip, Mac, NAME_ENDPOINT, Name, NameKey, PodNetns};
 use skep_netmodel::ServiceTranslation;
 
-use crate::Error;
-use crate::error::Context as _;
-use crate::inspect::Maps;
+use crate::datapath::Datapath;
+use crate::error::{Context as _, Error};
 use crate::kernel::stack::in_netns;
 use crate::kernel::{netlink, probe};
+use crate::loader::attach;
+use crate::maps::Maps;
 
 /// A local pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,9 +35,72 @@ pub struct EndpointSpec {
     pub translation: ServiceTranslation,
 }
 
+impl Datapath {
+    /// Adds or changes a local pod. Returns its id, which stays the same for an address. Call it in
+    /// the node's network namespace.
+    ///
+    /// # Errors
+    /// The pod's interface is gone, or a map cannot be written.
+    pub fn upsert_endpoint(&self, spec: &EndpointSpec) -> Result<u32, Error> {
+        self.with_growth(|state, inspector| {
+            let enforced = spec
+                .addresses
+                .iter()
+                .filter_map(|address| state.enforced.get(address));
+            let flags = enforced.fold(0, |all, flags| all | flags);
+            upsert(&inspector.maps, spec, flags)
+        })
+    }
+
+    /// Removes a local pod with all its addresses and connections; `false` if none was known.
+    ///
+    /// # Errors
+    /// A map cannot be written.
+    pub fn remove_endpoint(&self, addresses: &[IpAddr]) -> Result<bool, Error> {
+        let one_at_a_time = self.state();
+        let was_known = remove(&self.inspect().maps, addresses)?;
+        drop(one_at_a_time);
+        addresses
+            .iter()
+            .try_for_each(|address| self.sweep_connections(Some(*address)))?;
+        Ok(was_known)
+    }
+
+    /// Attaches the programs to the host side of a pod's veth. Idempotent.
+    ///
+    /// # Errors
+    /// The interface is gone, or the kernel rejects a program.
+    pub fn attach_pod_interface(&self, ifindex: u32) -> Result<(), Error> {
+        let state = self.state();
+        // During a migration, pods keep the programs of the earlier version.
+        if state.migration.is_some() && attach::has_pod(&self.pins, ifindex)? {
+            return Ok(());
+        }
+        // A new attachment waits for an RCU grace period, which must not delay all other updates.
+        let programs = Arc::clone(&state.programs);
+        drop(state);
+        attach::attach_pod(&self.pins, &programs, ifindex)?;
+        let state = self.state();
+        if Arc::ptr_eq(&programs, &state.programs) {
+            return Ok(());
+        }
+        // A map was resized meanwhile.
+        attach::attach_pod(&self.pins, &state.programs, ifindex)
+    }
+
+    /// Detaches the programs of a pod's veth, which may be gone already. If it is not, this waits
+    /// for RCU grace periods.
+    ///
+    /// # Errors
+    /// A link cannot be detached, or its pin removed.
+    pub fn detach_pod_interface(&self, ifindex: u32) -> Result<(), Error> {
+        attach::detach_pod(&self.pins, ifindex)
+    }
+}
+
 /// Writes a row for each address of an endpoint, with its `EP_*` flags. Addresses keep their id.
 /// The name is written first, so that every id in the table has one.
-pub(crate) fn upsert(maps: &Maps, spec: &EndpointSpec, flags: u32) -> Result<u32, Error> {
+fn upsert(maps: &Maps, spec: &EndpointSpec, flags: u32) -> Result<u32, Error> {
     let keys: Vec<Ip> = spec
         .addresses
         .iter()
@@ -88,7 +153,7 @@ pub(crate) fn upsert(maps: &Maps, spec: &EndpointSpec, flags: u32) -> Result<u32
 }
 
 /// Removes an endpoint; `false` if none of its addresses was known.
-pub(crate) fn remove(maps: &Maps, addresses: &[IpAddr]) -> Result<bool, Error> {
+fn remove(maps: &Maps, addresses: &[IpAddr]) -> Result<bool, Error> {
     let keys: Vec<Ip> = addresses.iter().map(|&address| address.into()).collect();
     let existing = read_entries(maps, &keys)?;
     for (key, endpoint) in &existing {
@@ -102,15 +167,6 @@ pub(crate) fn remove(maps: &Maps, addresses: &[IpAddr]) -> Result<bool, Error> {
         })?;
     }
     Ok(!existing.is_empty())
-}
-
-/// Ids of the endpoints with [`ServiceTranslation::Packet`].
-pub(crate) fn per_packet(maps: &Maps) -> Result<BTreeSet<u32>, Error> {
-    let pods = maps.pod_netns.dump()?.into_iter();
-    Ok(pods
-        .filter(|(_, pod)| pod.is_per_packet != 0)
-        .map(|(_, pod)| pod.endpoint)
-        .collect())
 }
 
 /// Removes the network namespaces of an endpoint, except the one with the cookie `kept`.

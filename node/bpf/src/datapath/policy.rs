@@ -10,11 +10,11 @@ use skep_abi::{Endpoint, Ip, NAME_POLICY, Name, NameKey, PolicyEpoch};
 use skep_netmodel::{PolicyDelta, PolicyState};
 use skep_tables::{PolicyDump, PolicyPlan, fits};
 
-use crate::datapath::State;
-use crate::inspect::Maps;
+use crate::datapath::{Applied, Datapath, State};
+use crate::error::Error;
 use crate::inspect::policy::ENFORCED;
 use crate::loader::migrate::TableSet;
-use crate::{Applied, Datapath, Error};
+use crate::maps::Maps;
 
 impl Datapath {
     /// Applies a change of policy. `state` is the result.

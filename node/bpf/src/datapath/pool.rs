@@ -19,11 +19,12 @@ use aya::programs::ProgramInfo;
 use nix::fcntl::{Flock, FlockArg};
 use skep_abi::MAPS;
 
-use crate::error::Context as _;
+use crate::datapath::Datapath;
+use crate::error::{Context as _, Error};
+use crate::kernel::pin::Pins;
 use crate::kernel::sys;
 use crate::loader::load::Programs;
-use crate::loader::pin::Pins;
-use crate::{Datapath, Error, Options, Sizes};
+use crate::loader::options::{Options, Sizes};
 
 const PROGRAMS: &str = "programs";
 
@@ -86,7 +87,7 @@ fn lock(pool: &Path) -> io::Result<Flock<File>> {
 }
 
 fn link_maps(from: &Pins, to: &Pins) -> io::Result<()> {
-    fs::create_dir_all(to.dir().join(crate::loader::pin::MAPS))?;
+    fs::create_dir_all(to.dir().join(crate::kernel::pin::MAPS))?;
     MAPS.iter()
         .try_for_each(|spec| fs::hard_link(from.map(spec), to.map(spec)))
 }

@@ -2,32 +2,52 @@
 
 use std::net::IpAddr;
 
-use ipnet::IpNet;
-use skep_abi::{
-    Config, IPCACHE, Ip, NAME_NODE, Name, NameKey, PrefixKey, REMOTE_NODE, REMOTE_PODS,
-    REMOTE_TUNNEL, Remote,
-};
+use skep_abi::{Config, IPCACHE, Ip, NAME_NODE, Name, NameKey, PrefixKey};
 use skep_netmodel::{RemoteKind, RemoteSpec};
 use skep_tables::{Difference, RemoteDump, Show as _, plan_remotes};
 
-use crate::Error;
-use crate::inspect::{Inspector, Maps};
+use crate::datapath::Datapath;
+use crate::error::Error;
+use crate::loader::migrate::TableSet;
+use crate::maps::Maps;
 
-/// A prefix of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RemoteRow {
-    /// The prefix.
-    pub prefix: IpNet,
-    /// Address of the node that has it; `None` for a prefix that an operator listed.
-    pub node: Option<IpAddr>,
-    /// Name of that node; empty if the table has none.
-    pub name: String,
-    /// Whether pods have these addresses.
-    pub pods: bool,
-    /// Whether the prefix is a node address.
-    pub is_node: bool,
-    /// Whether packets go there through the tunnel.
-    pub tunnel: bool,
+impl Datapath {
+    /// Replaces all cluster prefixes in the kernel with these. Returns the number of entries
+    /// written or deleted.
+    ///
+    /// # Errors
+    /// A map is full and cannot grow, or a write fails. The call can be repeated.
+    pub fn sync_remotes(&self, specs: &[RemoteSpec]) -> Result<usize, Error> {
+        let ops = self.with_growth(|state, inspector| {
+            state.remotes = Some(specs.to_vec());
+            state.config.pod_cidrs = own_pod_cidrs(&state.config, specs);
+            inspector.maps.config.put(&0, &state.config)?;
+            sync(&inspector.maps, specs)
+        })?;
+        self.complete(TableSet::Remotes)?;
+        Ok(ops)
+    }
+
+    /// Prefixes of the cluster that differ from those of the last [`Datapath::sync_remotes`].
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn verify_remotes(&self) -> Result<Vec<Difference>, Error> {
+        let state = self.state();
+        state.remotes.as_ref().map_or_else(
+            || Ok(Vec::new()),
+            |specs| verify(&self.inspect().maps, specs),
+        )
+    }
+
+    /// Writes the prefixes of the last [`Datapath::sync_remotes`] again.
+    ///
+    /// # Errors
+    /// As for [`Datapath::sync_remotes`].
+    pub fn repair_remotes(&self) -> Result<(), Error> {
+        let specs = self.state().remotes.clone();
+        specs.map_or(Ok(()), |specs| self.sync_remotes(&specs).map(drop))
+    }
 }
 
 fn dump(maps: &Maps) -> Result<RemoteDump, Error> {
@@ -45,7 +65,7 @@ fn dump(maps: &Maps) -> Result<RemoteDump, Error> {
 }
 
 /// The prefixes that differ from the desired ones.
-pub(crate) fn verify(maps: &Maps, specs: &[RemoteSpec]) -> Result<Vec<Difference>, Error> {
+fn verify(maps: &Maps, specs: &[RemoteSpec]) -> Result<Vec<Difference>, Error> {
     let current = dump(maps)?;
     let plan = plan_remotes(specs, &current)?;
     let holds = |key: &PrefixKey| {
@@ -71,7 +91,7 @@ pub(crate) fn verify(maps: &Maps, specs: &[RemoteSpec]) -> Result<Vec<Difference
 }
 
 /// Writes names, then prefixes, and removes stale ones last.
-pub(crate) fn sync(maps: &Maps, specs: &[RemoteSpec]) -> Result<usize, Error> {
+fn sync(maps: &Maps, specs: &[RemoteSpec]) -> Result<usize, Error> {
     let plan = plan_remotes(specs, &dump(maps)?)?;
     for (id, name) in &plan.names {
         maps.names.put(
@@ -98,7 +118,7 @@ pub(crate) fn sync(maps: &Maps, specs: &[RemoteSpec]) -> Result<usize, Error> {
 }
 
 /// The value of [`Config::pod_cidrs`].
-pub(crate) fn own_pod_cidrs(config: &Config, specs: &[RemoteSpec]) -> [[Ip; 2]; 2] {
+fn own_pod_cidrs(config: &Config, specs: &[RemoteSpec]) -> [[Ip; 2]; 2] {
     let is_own = |node: IpAddr| [config.node_v4, config.node_v6].contains(&node.into());
     let name = specs
         .iter()
@@ -114,69 +134,4 @@ pub(crate) fn own_pod_cidrs(config: &Config, specs: &[RemoteSpec]) -> [[Ip; 2]; 
         cidrs[usize::from(spec.prefix.addr().is_ipv6())] = [spec.prefix.network().into(), mask];
     }
     cidrs
-}
-
-impl Maps {
-    /// The `REMOTE_*` flags of an address.
-    pub(crate) fn remote_flags(&self, addr: Ip) -> Result<u32, Error> {
-        Ok(self
-            .ipcache
-            .get(&PrefixKey { bits: 128, addr })?
-            .map_or(0, |remote| remote.flags))
-    }
-}
-
-impl Inspector {
-    /// Prefixes of the cluster, sorted.
-    ///
-    /// # Errors
-    /// A map cannot be read.
-    pub fn remotes(&self) -> Result<Vec<RemoteRow>, Error> {
-        let names = self.names(NAME_NODE)?;
-        let mut rows: Vec<RemoteRow> = self
-            .maps
-            .ipcache
-            .dump()?
-            .into_iter()
-            .filter_map(|(key, remote)| {
-                let name = names.get(&remote.id).cloned().unwrap_or_default();
-                Some(row(prefix(&key)?, &remote, name))
-            })
-            .collect();
-        rows.sort_unstable_by_key(|row| row.prefix);
-        Ok(rows)
-    }
-
-    /// The prefix of an address, as programs find it: the longest one.
-    ///
-    /// # Errors
-    /// A map cannot be read.
-    pub fn remote(&self, address: IpAddr) -> Result<Option<RemoteRow>, Error> {
-        let rows = self.remotes()?;
-        Ok(rows
-            .into_iter()
-            .filter(|row| row.prefix.contains(&address))
-            .max_by_key(|row| row.prefix.prefix_len()))
-    }
-}
-
-fn row(prefix: IpNet, remote: &Remote, name: String) -> RemoteRow {
-    RemoteRow {
-        prefix,
-        node: (remote.node != Ip::NONE).then(|| remote.node.into()),
-        name,
-        pods: remote.flags & REMOTE_PODS != 0,
-        is_node: remote.flags & REMOTE_NODE != 0,
-        tunnel: remote.flags & REMOTE_TUNNEL != 0,
-    }
-}
-
-fn prefix(key: &PrefixKey) -> Option<IpNet> {
-    let address = IpAddr::from(key.addr);
-    let bits = if address.is_ipv4() {
-        key.bits.checked_sub(Ip::MAPPED_BITS)?
-    } else {
-        key.bits
-    };
-    IpNet::new(address, u8::try_from(bits).ok()?).ok()
 }

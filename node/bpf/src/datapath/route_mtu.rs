@@ -5,7 +5,8 @@ use std::collections::HashMap;
 use skep_abi::{Ip, RouteKey, RoutePrefix};
 use skep_netmodel::{NextHop, RouteMtu};
 
-use crate::{Datapath, Error};
+use crate::datapath::Datapath;
+use crate::error::Error;
 
 impl Datapath {
     /// Replaces the MTUs of IPv6 routes in the kernel with these.

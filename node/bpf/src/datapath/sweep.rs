@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use skep_abi::{CT_SWEEP_ROWS, CtSweep, Ip};
 
+use crate::datapath::Datapath;
+use crate::error::Error;
 use crate::loader::load::run;
-use crate::{Datapath, Error};
 
 impl Datapath {
     /// Removes the connections that have expired, and those with `address` at one end. Programs

@@ -15,15 +15,18 @@ use skep_abi::{
 };
 use skep_logic::{is_closed, is_hashed, snat_range};
 
-use crate::error::Context as _;
-use crate::inspect::sockets::connected_udp;
+use crate::datapath::Datapath;
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
+use crate::inspect::sockets::{UdpSocketId, connected_udp};
+use crate::kernel::interface::interface_index;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::netfilter::{self, Flow};
 use crate::kernel::stack::in_netns;
 use crate::kernel::table::Table;
 use crate::kernel::{netlink, probe};
 use crate::loader::attach;
-use crate::{Datapath, Error, Inspector, UdpSocketId, reconnect_udp_sockets};
+use crate::maintenance::reconnect::reconnect_udp_sockets;
 
 /// An idle UDP flow is taken from netfilter this long before it expires there.
 const EXPIRY_MARGIN_S: u32 = 10;
@@ -389,7 +392,7 @@ fn addresses() -> Result<Vec<Address>, Error> {
     let cookie = probe::netns_cookie()?;
     let decode = |it: nix::ifaddrs::InterfaceAddress| {
         let address = it.address?;
-        let ifindex = attach::interface_index(&it.interface_name).ok()?;
+        let ifindex = interface_index(&it.interface_name).ok()?;
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
         let ip = v4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))?;
         Some(Address {

@@ -1,11 +1,42 @@
 //! Sets which flow events programs report.
 
+use aya::maps::{MapData, RingBuf};
 use skep_abi::{
-    CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_EVENTS, FlowWatch, WATCHES_MAX,
+    CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_EVENTS, FlowEvent, FlowWatch, WATCHES_MAX,
 };
 
-use crate::inspect::events::{FlowEvents, open_ring};
-use crate::{Datapath, Error};
+use crate::datapath::Datapath;
+use crate::datapath::reported::Reports;
+use crate::error::Error;
+use crate::kernel::ring::{next_item, open_ring};
+
+/// Reads the events. There must be only one reader.
+pub struct FlowEvents {
+    ring: RingBuf<MapData>,
+    reports: Reports,
+}
+
+impl std::fmt::Debug for FlowEvents {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FlowEvents").finish_non_exhaustive()
+    }
+}
+
+impl FlowEvents {
+    /// The next event, if there is one. Programs do not wake the reader.
+    pub fn next_event(&mut self) -> Option<FlowEvent> {
+        self.reports
+            .lock()
+            .events
+            .pop_front()
+            .or_else(|| next_item(&mut self.ring))
+    }
+
+    /// The daemon's own events that were lost since the last call.
+    pub fn take_lost(&mut self) -> u64 {
+        std::mem::take(&mut self.reports.lock().lost)
+    }
+}
 
 impl Datapath {
     /// Sets which events programs report. Free rows are zero; without a watcher, programs report

@@ -14,11 +14,11 @@ use super::{
     Explainer, FIRST_PORT, Origin, Outcome, Question, Step, Verdict, entry, forwarded, step,
     stopped,
 };
-use crate::Error;
+use crate::error::Error;
 use crate::explain::trial::Ran;
 use crate::inspect::hook::place;
+use crate::kernel::interface::interface_name;
 use crate::kernel::stack::{NoRoute, route};
-use crate::loader::attach::interface_name;
 
 /// Verdicts of tc.
 const DROP: i32 = 2;

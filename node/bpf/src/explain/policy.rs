@@ -9,7 +9,7 @@ use skep_abi::{
 
 use super::frame::Ends;
 use super::{Explainer, Step};
-use crate::Error;
+use crate::error::Error;
 
 impl Explainer<'_> {
     /// Adds a step for each direction in which policies select an end of the packet, until one does

@@ -17,12 +17,12 @@ use skep_netmodel::{Algorithm, BackendState, BackendTier};
 use skep_tables::{MapEntry, decode_algorithm, decode_row};
 
 use super::{Explainer, Origin, Outcome, Question, Step, Verdict, entry, step, stopped};
-use crate::Error;
-use crate::inspect::Maps;
+use crate::error::Error;
 use crate::kernel::clock::now_ns;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::probe;
 use crate::kernel::stack::in_netns;
+use crate::maps::Maps;
 
 /// How many backends of a Service are tried.
 const BACKENDS_MAX: u32 = 64;

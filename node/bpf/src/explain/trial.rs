@@ -18,15 +18,15 @@ use skep_abi::{
     RESOLVED, ROUTE_MTU, SOURCES, SVC, Tuple, WRITES,
 };
 
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
 use crate::kernel::mapped::MappedRows;
+use crate::kernel::pin::{Pins, TRIALS};
 use crate::kernel::sys;
 use crate::kernel::table::Table;
 use crate::loader::grow::copy_rows;
 use crate::loader::layout::create_map;
 use crate::loader::load::Programs;
-use crate::loader::pin::{Pins, TRIALS};
-use crate::{Error, Inspector};
 
 /// The tc programs. The kernel has no test run for socket programs.
 const PROGRAMS: [&str; 4] = ["pod_egress", "pod_ingress", "host_ingress", "host_egress"];

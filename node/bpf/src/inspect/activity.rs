@@ -19,14 +19,15 @@ use skep_netmodel::ServiceSpec;
 use skep_netmodel::sleep::Phase;
 use skep_tables::{decode_phase, frontend_keys};
 
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
+use crate::inspect::waiting::WaitingPacket;
 use crate::kernel::clock::now_ns;
+use crate::kernel::interface::interface_index;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::sock_diag::Query;
 use crate::kernel::stack::in_netns;
 use crate::kernel::table::Table;
-use crate::loader::attach::interface_index;
-use crate::{Error, Inspector, WaitingPacket};
 
 /// The states in which a client may still get data. Connected UDP sockets are established too.
 const OPEN: StateFlags = StateFlags::SYN_SENT

@@ -6,8 +6,9 @@ use std::net::SocketAddr;
 use skep_abi::NAME_SERVICE;
 use skep_tables::client;
 
+use crate::error::Error;
+use crate::inspect::Inspector;
 use crate::kernel::clock::now_ns;
-use crate::{Error, Inspector};
 
 const NS_PER_S: u64 = 1_000_000_000;
 

@@ -6,8 +6,9 @@ use std::path::PathBuf;
 
 use skep_abi::{Be16, CT_COUNTED, CtKind, CtState, Ip, PROTO_TCP, PrefixKey, SOCK_COUNTED};
 
+use crate::error::Error;
+use crate::inspect::Inspector;
 use crate::kernel::stack::in_netns;
-use crate::{Error, Inspector};
 
 /// Where a backend is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,10 +7,10 @@ use aya::maps::MapData;
 use aya::programs::loaded_programs;
 use skep_abi::{MAPS, MapKind, MapSpec};
 
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::sys;
-use crate::{Error, Inspector};
 
 /// This map is not pinned, so it is found through a program.
 const FRAGMENT_QUEUE: &str = "FRAGMENT_QUEUE";

@@ -15,12 +15,13 @@ use skep_abi::{
     SvcKey, TcProgram,
 };
 
-use crate::error::Context as _;
-use crate::inspect::events::{event_time, open_ring};
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
+use crate::inspect::events::event_time;
 use crate::kernel::clock::now_ns;
 use crate::kernel::mapped::MappedRows;
+use crate::kernel::ring::open_ring;
 use crate::kernel::table::Table;
-use crate::{Error, Inspector};
 
 /// How long programs go on capturing after the last [`PacketCapture::renew`].
 const LEASE_NS: u64 = 10_000_000_000;

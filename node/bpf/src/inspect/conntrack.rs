@@ -5,13 +5,15 @@ use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
     Be16, CONNTRACK, CT_ALLOWED, CT_COUNTS, CT_DENIED, CT_ENDED, CT_REPLY, CT_TICK_BITS, CtCounts,
-    CtEntry, CtRow, CtState, CtStatus, NAME_SERVICE, Tuple, ZONE_NODE,
+    CtEntry, CtRow, NAME_SERVICE, Tuple, ZONE_NODE,
 };
 use skep_logic::{snat_range, ticks_left};
 
+use crate::error::Error;
+use crate::inspect::Inspector;
 use crate::kernel::clock::{now_ns, ticks};
 use crate::kernel::mapped::MappedRows;
-use crate::{Error, Inspector};
+use crate::maps::is_of;
 
 /// A tracked connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -258,9 +260,4 @@ impl Inspector {
             .and_then(|cursor| cursor.first_chunk().copied())
             .map(u32::from_ne_bytes))
     }
-}
-
-/// Whether a row with this status has the connection of an entry.
-pub(crate) fn is_of(status: CtStatus, entry: &CtEntry) -> bool {
-    status.serial == entry.serial && status.state > CtState::DELETED
 }

@@ -13,12 +13,12 @@ use skep_abi::{
 };
 use skep_tables::{MapEntry, Show};
 
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
 use crate::kernel::clock::now_ns;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::sys;
 use crate::kernel::table::Table;
-use crate::{Error, Inspector};
 
 impl Inspector {
     /// The elements of a map, sorted. Of arrays, these are the rows that are in use. `None` if

@@ -1,64 +1,16 @@
-//! Flow events, which programs report to watchers.
+//! Names and times for flow events.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use aya::Pod;
-use aya::maps::{Map, MapData, RingBuf};
-use skep_abi::{FlowEvent, Ip, MapSpec, NAME_ENDPOINT, NAME_SERVICE, NameKey};
+use skep_abi::{Ip, NAME_ENDPOINT, NAME_SERVICE, NameKey};
 
-use crate::datapath::report::Reports;
-use crate::error::Context as _;
+use crate::error::Error;
+use crate::inspect::Inspector;
 use crate::inspect::stats::port_name;
 use crate::kernel::clock::now_ns;
 use crate::kernel::probe;
-use crate::loader::pin::Pins;
-use crate::{Error, Inspector};
-
-/// Reads the events. There must be only one reader.
-pub struct FlowEvents {
-    pub(crate) ring: RingBuf<MapData>,
-    pub(crate) reports: Reports,
-}
-
-impl std::fmt::Debug for FlowEvents {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FlowEvents").finish_non_exhaustive()
-    }
-}
-
-impl FlowEvents {
-    /// The next event, if there is one. Programs do not wake the reader.
-    pub fn next_event(&mut self) -> Option<FlowEvent> {
-        self.reports
-            .lock()
-            .events
-            .pop_front()
-            .or_else(|| next_item(&mut self.ring))
-    }
-
-    /// The daemon's own events that were lost since the last call.
-    pub fn take_lost(&mut self) -> u64 {
-        std::mem::take(&mut self.reports.lock().lost)
-    }
-}
-
-pub(crate) fn open_ring(pins: &Pins, spec: &MapSpec) -> Result<RingBuf<MapData>, Error> {
-    let what = || format!("open ring buffer {}", spec.name);
-    let data = MapData::from_fd(pins.require_map(spec)?)
-        .map_err(std::io::Error::other)
-        .context(what)?;
-    RingBuf::try_from(Map::RingBuf(data))
-        .map_err(std::io::Error::other)
-        .context(what)
-}
-
-pub(crate) fn next_item<T: Pod>(ring: &mut RingBuf<MapData>) -> Option<T> {
-    let item = ring.next().filter(|item| item.len() >= size_of::<T>())?;
-    // SAFETY: the length was checked, and any bytes are a valid value.
-    Some(unsafe { item.as_ptr().cast::<T>().read_unaligned() })
-}
 
 impl Inspector {
     /// The service port with an id, as `namespace/name:port`.

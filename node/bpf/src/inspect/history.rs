@@ -11,12 +11,12 @@ use skep_abi::{
 };
 use skep_netmodel::{Connection, Observed, Owner};
 
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
 use crate::inspect::sockets::tcp_connections;
 use crate::kernel::clock::now_ns;
 use crate::kernel::stack::in_netns;
 use crate::kernel::table::Table;
-use crate::{Error, Inspector};
 
 /// The different connections that a node reports for a preview or a suggestion. Further ones are
 /// left out, and the result says so.

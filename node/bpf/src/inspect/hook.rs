@@ -9,16 +9,17 @@ use std::path::Path;
 use skep_abi::{CONFIG_DETACHED, CONFIG_FOREIGN};
 use skep_tables::Difference;
 
-use crate::datapath::wait::wait_interface;
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
+use crate::inspect::programs::program_info;
 use crate::kernel::clsact::Clsact;
+use crate::kernel::interface::{interface_name, l3_interfaces};
 use crate::kernel::probe::has_tcx;
-use crate::kernel::sys;
+use crate::kernel::sys::{self, TCX_EGRESS, TCX_INGRESS};
 use crate::loader::attach::{
-    AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, AT_WAIT, AT_WIREGUARD, TCX_EGRESS,
-    TCX_INGRESS, interface_name, l3_interfaces, link_info, wireguard_interfaces,
+    AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, AT_WAIT, AT_WIREGUARD, link_info,
+    wait_interface, wireguard_interfaces,
 };
-use crate::{Error, Inspector};
 
 /// The programs that an interface should have: pin name prefix, program and attach type.
 type Expected = &'static [(&'static str, &'static str, u32)];
@@ -241,14 +242,6 @@ impl Inspector {
         Ok(pods
             .chain(interfaces.map(|(ifindex, hooks)| (ifindex, (interface_name(ifindex), hooks))))
             .collect())
-    }
-}
-
-/// `None` if the program was detached just now.
-pub(crate) fn program_info(id: u32) -> io::Result<Option<sys::ProgInfo>> {
-    match sys::program_by_id(id) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        opened => sys::info(opened?.as_fd()).map(Some),
     }
 }
 

@@ -2,9 +2,10 @@
 
 use skep_abi::{Counter, KERNEL_DROPS, KERNEL_LAYOUT, KernelLayout};
 
+use crate::error::Error;
+use crate::inspect::Inspector;
 use crate::kernel::drop_reasons::DROP_REASONS;
 use crate::kernel::table::{Table, possible_cpus};
-use crate::{Error, Inspector};
 
 /// The kernel's drops on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]

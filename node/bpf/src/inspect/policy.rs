@@ -15,8 +15,9 @@ use skep_tables::{
     rule_text, verify_node_addresses, verify_policy, verify_services,
 };
 
+use crate::error::Error;
+use crate::inspect::Inspector;
 use crate::kernel::clock::now_s;
-use crate::{Error, Inspector};
 
 /// The flags that policies set.
 pub(crate) const ENFORCED: u32 = EP_INGRESS | EP_EGRESS;

@@ -8,11 +8,11 @@ use std::os::fd::AsFd as _;
 use skep_abi::{MAPS, MapKind, MapSpec};
 use skep_tables::{Field, FieldKind, NotListed, RawMaps};
 
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
 use crate::kernel::sys;
 use crate::kernel::table::possible_cpus;
 use crate::loader::layout;
-use crate::{Error, Inspector};
 
 impl RawMaps for Inspector {
     fn fields(&self, map: &str) -> Result<Vec<Field>, NotListed> {

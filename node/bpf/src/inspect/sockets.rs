@@ -12,9 +12,9 @@ use std::os::fd::AsFd as _;
 use netlink_packet_sock_diag::inet::StateFlags;
 use skep_abi::{Be16, Ip, PROTO_TCP, PROTO_UDP, SOCK_ORIGIN, SockOrigin};
 
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
 use crate::kernel::sock_diag::{Query, Socket};
-use crate::{Error, Inspector};
 
 /// Connected UDP sockets are established too.
 const CONNECTED: StateFlags = StateFlags::ESTABLISHED.union(StateFlags::SYN_SENT);

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use skep_abi::{LATENCY_BUCKETS, latency_floor_us};
 
-use crate::{Error, Inspector, OpenConnections};
+use crate::error::Error;
+use crate::inspect::Inspector;
+use crate::inspect::balance::OpenConnections;
 
 /// Stats of a service port.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,6 +7,9 @@ use skep_abi::{KERNEL_LISTEN_OVERFLOW, KERNEL_REASONS, KernelLayout, REASON_KERN
 
 use crate::kernel::btf::{Btf, ENUM, STRUCT, Type};
 
+/// Reason of [`FlowEvent::reason`]: policies would deny the connection, so it wakes nothing.
+pub(crate) const REASON_WAKE_DENIED: u32 = 999;
+
 const LISTEN_OVERFLOW: &str = "TCP_LISTEN_OVERFLOW";
 
 /// Reasons that are not reported.
@@ -53,7 +56,7 @@ pub(crate) static DROP_REASONS: LazyLock<Result<DropReasons, String>> = LazyLock
 
 /// The name of a [`skep_abi::FlowEvent::reason`] on this host; empty if it has none.
 pub fn reason_name(reason: u32) -> &'static str {
-    if reason == crate::datapath::report::REASON_WAKE_DENIED {
+    if reason == REASON_WAKE_DENIED {
         return "wake_denied";
     }
     let Some(row) = reason.checked_sub(REASON_KERNEL) else {
@@ -127,4 +130,14 @@ fn offset_of<'a>(btf: &Btf<'a>, of: &Type<'a>, member: &str) -> Option<u32> {
             "" => Some(bits / 8 + offset_of(btf, btf.get(id)?, member)?),
             _ => (name == member).then_some(bits / 8),
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_program_uses_the_reason_of_a_denial() {
+        assert_eq!(skep_abi::reason_name(REASON_WAKE_DENIED), "");
+    }
 }

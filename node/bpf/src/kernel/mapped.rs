@@ -8,10 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering, fence};
 use aya::Pod;
 use skep_abi::MapSpec;
 
-use crate::Error;
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::kernel::pin::Pins;
 use crate::kernel::sys;
-use crate::loader::pin::Pins;
 
 /// Rows are copied by words. A volatile access to a whole row compiles to an instruction for each
 /// of its integers, and a row can have thousands.

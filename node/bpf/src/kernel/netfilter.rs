@@ -13,8 +13,7 @@ use netlink_packet_netfilter::{
 use rtnetlink::packet_core::NLM_F_ACK;
 use skep_abi::{Be16, Tuple};
 
-use crate::Error;
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
 use crate::kernel::netlink::Netlink;
 
 /// The table and chain that lead to kube-proxy's translations, in nftables and in iptables mode.

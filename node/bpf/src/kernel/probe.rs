@@ -10,10 +10,8 @@ use aya::programs::ProgramType;
 use aya::sys::{BpfHelper, is_helper_supported};
 use nix::sys::statfs::{BPF_FS_MAGIC, CGROUP2_SUPER_MAGIC, statfs};
 
-use crate::Error;
-use crate::error::Context as _;
-use crate::kernel::sys;
-use crate::loader::attach::TCX_INGRESS;
+use crate::error::{Context as _, Error};
+use crate::kernel::sys::{self, TCX_INGRESS};
 
 /// Every network namespace has the loopback interface, with this index.
 const LOOPBACK_IFINDEX: u32 = 1;

@@ -14,8 +14,7 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use skep_abi::{Ip, Ip4, Mac, PROTO_TCP, PROTO_UDP};
 
 use super::netlink::Netlink;
-use crate::Error;
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
 
 /// A route that the stack would take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

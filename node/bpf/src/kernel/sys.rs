@@ -31,6 +31,11 @@ const LINK_UPDATE: i32 = 29;
 const ENABLE_STATS: i32 = 32;
 const LINK_DETACH: i32 = 34;
 
+/// `BPF_TCX_INGRESS`
+pub(crate) const TCX_INGRESS: u32 = 46;
+/// `BPF_TCX_EGRESS`
+pub(crate) const TCX_EGRESS: u32 = 47;
+
 /// `bpf_attr` for one element.
 #[repr(C)]
 struct Element {

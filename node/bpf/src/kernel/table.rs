@@ -10,8 +10,7 @@ use aya::Pod;
 use skep_abi::{MapSpec, Sealed};
 use skep_tables::Full;
 
-use crate::Error;
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::sys;
 

@@ -1,5 +1,5 @@
 //! Program attachments. Each is a pinned bpf link, so that a later daemon can replace its program.
-//! Without tcx, tc programs are filters instead ([`crate::clsact`]).
+//! Without tcx, tc programs are filters instead ([`Clsact`]).
 
 use std::fs::{self, File};
 use std::io;
@@ -7,15 +7,14 @@ use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use nix::sys::socket::SockaddrStorage;
 use skep_netmodel::WIREGUARD_DEVICES;
 
-use crate::Error;
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
 use crate::kernel::clsact::{Clsact, Filter};
-use crate::kernel::sys;
+use crate::kernel::interface::{interface_index, interface_name};
+use crate::kernel::pin::Pins;
+use crate::kernel::sys::{self, TCX_EGRESS, TCX_INGRESS};
 use crate::loader::load::Programs;
-use crate::loader::pin::Pins;
 
 /// Programs at the node's cgroup, with their `bpf_attach_type`.
 pub(crate) const AT_CGROUP: [(&str, u32); 11] = [
@@ -32,8 +31,6 @@ pub(crate) const AT_CGROUP: [(&str, u32); 11] = [
     ("sock_ops", 3),
 ];
 
-pub(crate) const TCX_INGRESS: u32 = 46;
-pub(crate) const TCX_EGRESS: u32 = 47;
 const XDP: u32 = 37;
 const NETKIT_PEER: u32 = 55;
 
@@ -85,6 +82,9 @@ pub(crate) static AT_WAIT: AtInterface<1> = [("host_wait_", "host_wait", TCX_ING
 /// At Skep's WireGuard devices.
 pub(crate) static AT_WIREGUARD: AtInterface<1> = [("wireguard_", "wg_ingress", TCX_INGRESS)];
 
+/// A veth pair. The route to the wait address leads into the first, and the second has the program.
+pub(crate) const WAIT_DEVICES: [&str; 2] = ["skep-wait", "skep-wait-peer"];
+
 /// In the drivers of these interfaces.
 const IN_DRIVER: AtInterface<1> = [("xdp_", "host_xdp", XDP)];
 /// `XDP_FLAGS_DRV_MODE`
@@ -134,20 +134,6 @@ pub(crate) fn attach_l3_uplink(
     }
     attach_interface(pins, programs, &AT_L3_UPLINK, ifindex)
         .or_else(|error| detach_all().and(Err(error)))
-}
-
-/// The interfaces of the calling thread's network namespace that have no Ethernet header.
-pub(crate) fn l3_interfaces() -> Result<Vec<u32>, Error> {
-    let all = nix::ifaddrs::getifaddrs().context(|| "list interfaces".to_owned())?;
-    let is_l3 = |address: SockaddrStorage| {
-        address
-            .as_link_addr()
-            .is_some_and(|own| own.hatype() != libc::ARPHRD_ETHER)
-    };
-    Ok(all
-        .filter(|it| it.address.is_none_or(is_l3))
-        .filter_map(|it| interface_index(&it.interface_name).ok())
-        .collect())
 }
 
 /// Detaches the programs of external interfaces for which `is_kept` is false.
@@ -209,6 +195,11 @@ pub(crate) fn attach_wireguard(
     ifindex: u32,
 ) -> Result<(), Error> {
     attach_interface(pins, programs, &AT_WIREGUARD, ifindex)
+}
+
+/// The interface for `host_wait`, in the calling thread's network namespace.
+pub(crate) fn wait_interface() -> Option<u32> {
+    interface_index(WAIT_DEVICES[1]).ok()
 }
 
 /// Attaches the program of the wait device, unless it has that of any version.
@@ -365,21 +356,6 @@ pub(crate) fn forget_others(pins: &Pins, programs: &Programs) -> Result<(), Erro
         }
     }
     Ok(())
-}
-
-/// The index of an interface in the calling thread's network namespace.
-pub(crate) fn interface_index(name: &str) -> Result<u32, Error> {
-    nix::net::if_::if_nametoindex(name).map_err(|_| Error::NoInterface {
-        name: name.to_owned(),
-    })
-}
-
-/// Name of an interface in the calling thread's network namespace, or else its index.
-pub(crate) fn interface_name(ifindex: u32) -> String {
-    let name = nix::net::if_::if_indextoname(ifindex)
-        .ok()
-        .and_then(|name| name.into_string().ok());
-    name.unwrap_or_else(|| format!("interface {ifindex}"))
 }
 
 struct Target {

@@ -11,12 +11,11 @@ use skep_abi::{
 };
 use skep_tables::Full;
 
-use crate::Error;
-use crate::error::Context as _;
-use crate::inspect::Inspector;
+use crate::error::{Context as _, Error};
 use crate::kernel::mapped::MappedRows;
+use crate::kernel::pin::Pins;
 use crate::loader::layout::create_map;
-use crate::loader::pin::Pins;
+use crate::maps::Maps;
 
 /// The size of the keys and values of an eBPF map that grows on demand. The limits for Services and
 /// NetworkPolicies keep the maps below it. A change that needs more fails, is logged and is
@@ -30,8 +29,7 @@ const MAP_BYTES_MAX: u32 = 1 << 30;
 ///
 /// # Errors
 /// The map cannot grow, or the kernel has no memory. The old map stays.
-pub(crate) fn replace(pins: &Pins, inspector: &Inspector, full: Full) -> Result<u32, Error> {
-    let maps = &inspector.maps;
+pub(crate) fn replace(pins: &Pins, maps: &Maps, full: Full) -> Result<u32, Error> {
     let Some(spec) = MAPS.iter().find(|spec| spec.name == full.map) else {
         return Err(full.into());
     };

@@ -11,7 +11,7 @@ use skep_tables::{Field, FieldKind};
 
 use crate::kernel::btf::{self, Btf, Type};
 use crate::kernel::sys;
-use crate::loader::load::object_bytes;
+use crate::loader::object::object_bytes;
 
 /// `BTF_INT_SIGNED`, in the word that follows an integer type.
 const SIGNED: u32 = 1 << 24;

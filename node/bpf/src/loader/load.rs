@@ -1,27 +1,25 @@
 //! Loads the embedded programs into the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read as _};
+use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 use std::sync::LazyLock;
 
 use aya::programs::{Program, ProgramError};
 use aya::{Ebpf, EbpfError, EbpfLoader};
-use flate2::bufread::DeflateDecoder;
 use parking_lot::Mutex;
 use skep_abi::{MAPS, MapKind};
 
-use crate::Error;
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::kernel::pin::Pins;
 use crate::kernel::sys;
 use crate::loader::layout::create_map;
+use crate::loader::object::object_bytes;
 use crate::loader::options::Sizes;
-use crate::loader::pin::Pins;
-use crate::loader::tracepoint;
 
-/// `ebpf/objects/datapath`, as `build.rs` has compressed it.
-static OBJECT: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/datapath"));
+/// The only program that a kernel may refuse without failing the start.
+pub(crate) const TRACEPOINT_PROGRAM: &str = "kfree_skb";
 
 /// The loaded programs.
 #[derive(Debug)]
@@ -63,7 +61,7 @@ impl Programs {
                 );
                 Self::load_with(
                     pins,
-                    &|name| is_wanted(name) && name != tracepoint::PROGRAM,
+                    &|name| is_wanted(name) && name != TRACEPOINT_PROGRAM,
                     false,
                 )
             }
@@ -150,13 +148,6 @@ impl Programs {
             .get(name)
             .expect("every program is loaded at the start")
     }
-}
-
-/// The embedded object.
-pub(crate) fn object_bytes() -> io::Result<Vec<u8>> {
-    let mut elf = Vec::new();
-    DeflateDecoder::new(OBJECT).read_to_end(&mut elf)?;
-    Ok(elf)
 }
 
 /// Parses the object and binds it to the pinned maps.

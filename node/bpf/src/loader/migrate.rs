@@ -15,13 +15,12 @@ use skep_abi::{
 };
 
 use self::connections::FormerTable;
-use crate::Error;
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::kernel::pin::{Pins, difference, is_fixed};
 use crate::kernel::sys;
 use crate::loader::layout::create_map;
 use crate::loader::load::Programs;
 use crate::loader::options::Sizes;
-use crate::loader::pin::{Pins, difference, is_fixed};
 
 /// The first layout of Skep 0.2.
 const ABI_VERSION_MIN: u32 = 12;

@@ -11,8 +11,8 @@ use skep_abi::{
     IPCACHE, MAGLEV, MAPS, MapKind, MapSpec, NAMES, SVC, UDP_ORIGIN,
 };
 
-use crate::Xdp;
-use crate::loader::pin::is_fixed;
+use crate::kernel::pin::is_fixed;
+use crate::loader::xdp::Xdp;
 
 /// Settings of a node's datapath.
 #[derive(Clone, Debug)]
@@ -196,7 +196,7 @@ impl Options {
             cgroup,
             overlay: None,
             has_mixed_routing: false,
-            tunnel_port: crate::TUNNEL_PORT,
+            tunnel_port: skep_abi::TUNNEL_PORT,
             requires_encryption: false,
             masquerade: false,
             nat_ports: 1_024..=u16::MAX,

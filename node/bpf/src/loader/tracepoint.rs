@@ -5,14 +5,12 @@ use std::os::fd::{AsFd as _, OwnedFd};
 
 use skep_abi::{KERNEL_LAYOUT, KernelLayout};
 
-use crate::Error;
+use crate::error::Error;
 use crate::kernel::drop_reasons::DROP_REASONS;
+use crate::kernel::pin::Pins;
 use crate::kernel::sys;
 use crate::kernel::table::Table;
-use crate::loader::load::Programs;
-use crate::loader::pin::Pins;
-
-pub(crate) const PROGRAM: &str = "kfree_skb";
+use crate::loader::load::{Programs, TRACEPOINT_PROGRAM};
 
 /// Traces the kernel's drops until the link is closed. `None` if this kernel cannot.
 pub(crate) fn trace_drops(pins: &Pins, programs: &Programs) -> Result<Option<OwnedFd>, Error> {
@@ -31,7 +29,7 @@ pub(crate) fn trace_drops(pins: &Pins, programs: &Programs) -> Result<Option<Own
 fn attach(programs: &Programs) -> Result<(OwnedFd, KernelLayout), String> {
     let layout = DROP_REASONS.as_ref()?.layout;
     let program = programs
-        .find(PROGRAM)
+        .find(TRACEPOINT_PROGRAM)
         .ok_or("the kernel refused the program")?;
     let link = sys::raw_tracepoint_open(program.as_fd(), c"kfree_skb");
     Ok((

@@ -4,10 +4,12 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use skep_abi::{Config, Interface, Ip};
 
+use crate::error::Error;
+use crate::kernel::interface::{interface_name, l3_interfaces};
+use crate::kernel::pin::Pins;
 use crate::loader::attach;
 use crate::loader::load::Programs;
-use crate::loader::pin::Pins;
-use crate::{Error, Xdp};
+use crate::loader::xdp::Xdp;
 
 /// An external interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +37,7 @@ pub(crate) fn attach(
     xdp: Xdp,
     tunnel: bool,
 ) -> Result<(), Error> {
-    let l3_interfaces = attach::l3_interfaces()?;
+    let l3_interfaces = l3_interfaces()?;
     let attach = |interface: &InterfaceSpec| {
         // XDP needs a link-layer header.
         if l3_interfaces.contains(&interface.ifindex) {
@@ -55,7 +57,7 @@ pub(crate) fn attach(
 pub(crate) fn tolerate(interface: &InterfaceSpec, outcome: Result<(), Error>) -> Result<(), Error> {
     match outcome {
         Err(error) if interface.is_secondary => {
-            let interface = attach::interface_name(interface.ifindex);
+            let interface = interface_name(interface.ifindex);
             let error = &error as &dyn std::error::Error;
             tracing::warn!(
                 interface,

@@ -10,11 +10,11 @@ use skep_abi::{
     PolicyEpoch, RECENT_GAP_ROW, RECENT_PER_MINUTE_MAX, RECENT_RATES, SVC_STATS, WRITES,
 };
 
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::sys;
 use crate::kernel::table::Table;
-use crate::{Error, Inspector};
 
 /// A counter that was at its end has wrapped once it is below this.
 const HALF: u32 = 1 << 31;

@@ -8,9 +8,12 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use skep_abi::{CONNTRACK, CT_ENDED, CtEntry, CtRow, CtState, CtStatus, PROTO_TCP};
 
-use crate::inspect::conntrack::{ConnectionRow, is_of};
+use crate::error::Error;
+use crate::inspect::Inspector;
+use crate::inspect::conntrack::ConnectionRow;
+use crate::inspect::sockets::RemovedBackend;
 use crate::kernel::mapped::MappedRows;
-use crate::{Error, Inspector, RemovedBackend};
+use crate::maps::is_of;
 
 impl Inspector {
     /// Deletes connections, and returns how many still existed. It needs no daemon.

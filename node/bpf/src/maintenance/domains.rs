@@ -13,10 +13,11 @@ use skep_abi::{
     DOMAINS, ENDPOINTS, Endpoint, Ip, NAME_POLICY, Name, RESOLVED, Resolved, ResolvedKey,
 };
 
+use crate::error::Error;
+use crate::inspect::Inspector;
 use crate::kernel::clock::now_s;
+use crate::kernel::pin::Pins;
 use crate::kernel::table::Table;
-use crate::loader::pin::Pins;
-use crate::{Error, Inspector};
 
 /// The addresses that a node remembers for a pod, of names that policies allow. At the limit, it
 /// forgets the eighth that has been expired and unused for longest. A node has room for 128 pods at

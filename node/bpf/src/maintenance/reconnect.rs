@@ -15,10 +15,10 @@ use skep_abi::{
     SvcKey, is_daemon_thread,
 };
 
-use crate::error::Context as _;
-use crate::inspect::sockets::{UdpSocketId, connected_udp};
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
+use crate::inspect::sockets::{RemovedBackend, UdpSocketId, connected_udp};
 use crate::kernel::probe;
-use crate::{Error, Inspector, RemovedBackend};
 
 impl Inspector {
     /// The UDP sockets in the calling thread's network namespace that may need a backend: their

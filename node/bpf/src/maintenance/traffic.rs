@@ -14,14 +14,14 @@ use skep_abi::{
     TrafficKey, Tuple,
 };
 
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
 use crate::inspect::stats::port_name;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::probe::{ephemeral_ports, netns_cookie};
 use crate::kernel::sock_diag::{Query, Socket};
 use crate::kernel::stack::in_netns;
 use crate::kernel::table::Table;
-use crate::{Error, Inspector};
 
 /// How long an unchanged entry stays in `TRAFFIC`, and how long the bytes of a connection that has
 /// disappeared may take to arrive there.

@@ -7,16 +7,11 @@ use aya::Pod;
 use skep_abi::{BlockPrefix, PolicyPrefix, Versioned};
 use skep_tables::PolicyPlan;
 
-use crate::Error;
-use crate::inspect::Maps;
+use crate::error::Error;
 use crate::kernel::table::Table;
+use crate::maps::Maps;
 
 impl Maps {
-    /// The last committed version.
-    pub(crate) fn version(&self) -> Result<u64, Error> {
-        Ok(self.policy_version.get(&0)?.unwrap_or(0))
-    }
-
     /// Commits the plan's changes of the three maps. After an error, programs still see the state
     /// before.
     pub(super) fn commit(&self, plan: &PolicyPlan) -> Result<(), Error> {
@@ -68,22 +63,6 @@ impl<K: Pod + Default + Ord, V: Copy + Default> Table<K, Versioned<V>>
 where
     Versioned<V>: Pod,
 {
-    /// The value that a lookup finds at a version; zeros if there is none.
-    pub(crate) fn get_at(&self, key: &K, version: u64) -> Result<V, Error> {
-        Ok(self
-            .get(key)?
-            .map(|value| value.at(version))
-            .unwrap_or_default())
-    }
-
-    /// All entries at a version.
-    pub(crate) fn dump_at(&self, version: u64) -> Result<impl Iterator<Item = (K, V)>, Error> {
-        Ok(self
-            .dump()?
-            .into_iter()
-            .map(move |(key, value)| (key, value.at(version))))
-    }
-
     /// Writes the changes for the version after `version`. In a trie, an entry hides the shorter
     /// prefixes, so while it does not exist it has their value. `wider` removes a key's last bit.
     fn stage(

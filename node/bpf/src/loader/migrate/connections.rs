@@ -13,14 +13,13 @@ use skep_abi::{
 };
 use skep_logic::{is_closed, ticks_left};
 
-use crate::Error;
-use crate::error::Context as _;
-use crate::inspect::conntrack::is_of;
+use crate::error::{Context as _, Error};
 use crate::kernel::clock::{now_ns, ticks};
+use crate::kernel::pin::Pins;
 use crate::kernel::sys;
 use crate::kernel::table::Table;
 use crate::loader::load::{Programs, run};
-use crate::loader::pin::Pins;
+use crate::maps::is_of;
 
 /// The maps that the old programs use, by name.
 #[derive(Debug)]

@@ -1,9 +1,9 @@
 //! The node's neighbour table.
 
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
 use crate::kernel::probe;
 use crate::kernel::stack::{NeighbourRow, neighbours};
-use crate::{Error, Inspector};
 
 impl Inspector {
     /// The neighbours to which programs and stack send packets, sorted by address.

@@ -10,12 +10,10 @@ use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MsFlags, mount};
 use skep_abi::MapSpec;
 
-use crate::Error;
-use crate::error::Context as _;
+use crate::error::{Context as _, Error};
 use crate::kernel::clsact::Clsact;
 use crate::kernel::probe::is_bpffs;
 use crate::kernel::sys;
-use crate::loader::attach;
 
 const BPFFS: &str = "/sys/fs/bpf";
 /// Parent directory of all nodes' pins.
@@ -129,16 +127,7 @@ impl Pins {
                 path: self.dir.clone(),
             });
         }
-        let file = File::open(&self.dir).context(|| format!("open {}", self.dir.display()))?;
-        Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
-            nix::errno::Errno::EWOULDBLOCK => Error::Busy {
-                path: self.dir.clone(),
-            },
-            other => Error::Sys {
-                what: format!("lock {}", self.dir.display()),
-                source: other.into(),
-            },
-        })
+        self.lock()
     }
 
     /// Opens a pinned map after a check of its layout; `None` if it is not pinned.
@@ -167,6 +156,35 @@ impl Pins {
         let mut names: Vec<String> = names.collect();
         names.sort_unstable();
         Ok(names)
+    }
+
+    /// Removes all pins and their directory.
+    pub(crate) fn remove_all(&self) -> Result<(), Error> {
+        for sub in ["links", MAPS, FORMER, TRIALS] {
+            remove_dir(&self.dir.join(sub))?;
+        }
+        fs::remove_dir(&self.dir).context(|| format!("remove {}", self.dir.display()))?;
+
+        // The last node removes the common directory. It is not empty while there are others.
+        let common = Path::new(BPFFS).join(COMMON);
+        if self.dir.parent() == Some(&common) {
+            let _ = fs::remove_dir(common);
+        }
+        Ok(())
+    }
+
+    /// Locks the directory for this process.
+    pub(crate) fn lock(&self) -> Result<Flock<File>, Error> {
+        let file = File::open(&self.dir).context(|| format!("open {}", self.dir.display()))?;
+        Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
+            nix::errno::Errno::EWOULDBLOCK => Error::Busy {
+                path: self.dir.clone(),
+            },
+            other => Error::Sys {
+                what: format!("lock {}", self.dir.display()),
+                source: other.into(),
+            },
+        })
     }
 }
 
@@ -220,40 +238,6 @@ fn remove_dir(path: &Path) -> Result<(), Error> {
         }
         _ => Ok(()),
     }
-}
-
-/// Removes the datapath of a node that has no daemon: detaches its programs and frees its maps.
-/// Succeeds if there is none. Without tcx, call it in the node's network namespace.
-///
-/// # Errors
-/// A pin cannot be removed, or a daemon serves the node.
-pub fn detach_all(pin_dir: &Path) -> Result<(), Error> {
-    if !pin_dir.exists() {
-        return Ok(());
-    }
-    let file = File::open(pin_dir).context(|| format!("open {}", pin_dir.display()))?;
-    let _lock =
-        Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, _)| Error::Busy {
-            path: pin_dir.to_owned(),
-        })?;
-    let pins = Pins::new(pin_dir);
-    // A daemon that was killed at its start may have no such directory.
-    pins.links()
-        .unwrap_or_default()
-        .iter()
-        .try_for_each(|name| attach::detach(&pins, name))?;
-    for sub in ["links", MAPS, FORMER, TRIALS] {
-        remove_dir(&pin_dir.join(sub))?;
-    }
-    fs::remove_dir(pin_dir).context(|| format!("remove {}", pin_dir.display()))?;
-    // The last node removes the common directory. It is not empty while there are others.
-    if let Some(common) = pin_dir
-        .parent()
-        .filter(|common| *common == Path::new(BPFFS).join(COMMON))
-    {
-        let _ = fs::remove_dir(common);
-    }
-    Ok(())
 }
 
 /// Mounts a bpffs unless there is one. Nodes that start together take turns, because a second mount
