@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures::future::OptionFuture;
 use skep_join::{CaHash, Identity, Trust};
+use skep_noded::Mode;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -55,7 +56,7 @@ pub(crate) struct Args {
     servers: Vec<String>,
     /// Run only this component, alongside another kubelet.
     #[arg(long, value_enum, value_name = "PART", conflicts_with_all = ["token", "ca_cert_hashes", "ca_file"])]
-    only: Option<Only>,
+    only: Option<Mode>,
     #[command(flatten)]
     proxy: proxy::ServiceProxy,
     /// Remove and print kube-proxy's leftover chains, tables and interfaces, then exit.
@@ -85,17 +86,6 @@ pub(crate) struct Args {
     node: settings::Node,
     #[command(flatten)]
     log: settings::Log,
-}
-
-/// The node components that can run standalone.
-#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Only {
-    /// A service proxy that builds its tables and reports, but changes no traffic.
-    Observe,
-    /// A kube-proxy replacement. Does not need Skep's kubelet, container runtime or pod network.
-    ServiceProxy,
-    /// The pod network, Services and policies, as the CNI plugin of another kubelet.
-    Network,
 }
 
 /// Joins the cluster and runs until SIGINT or SIGTERM.
@@ -206,6 +196,8 @@ impl Args {
             .clone()
             .unwrap_or_else(|| default_state_dir(&name));
         let mut options = self.node.options(&name, state_dir, &self.service_cidr)?;
+        options.mode = self.only.unwrap_or_default();
+        options.standalone = self.proxy.standalone.clone();
         options.traces.clone_from(&self.log.tracing_config_file);
         // A load balancer may have another port than the servers.
         let urls = self
@@ -213,6 +205,7 @@ impl Args {
             .iter()
             .filter_map(|server| server.parse::<http::Uri>().ok());
         options
+            .network
             .failsafe_ports
             .extend(urls.map(|url| url.port_u16().unwrap_or(443)));
         Ok(options)

@@ -85,9 +85,12 @@ async fn up(args: &Args, outside: TcpSocket) -> Result<()> {
         settings::ensure_distinct(args.listen, advertise)?;
     }
     let sockets = vec![settings::bind(advertise)?, outside];
-    let names = vec![format!("kubernetes.default.svc.{}", node.cluster_domain)];
+    let names = vec![format!(
+        "kubernetes.default.svc.{}",
+        node.dns.cluster_domain
+    )];
     let mut control = args.cluster.control_plane(state_dir, advertise, names)?;
-    control.without.dns = !node.serve_dns;
+    control.without.dns = !node.dns.serve_dns;
     let mut plane = ControlPlane::start(control, sockets, stop.clone()).await?;
     let mut trust = plane.trust();
     let mut renewal = crate::server::Renewal::default();

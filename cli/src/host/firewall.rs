@@ -196,18 +196,20 @@ impl Needs {
             // BFD is enabled through the API, at any time. BGP needs no port: the node connects.
             needs.ports.push(Ports::udp(BFD_PORT));
             needs.interfaces.push(format!("{HOST_PREFIX}+"));
-            if node.options.routing == RoutingMode::Vxlan
-                && node.options.encryption != Encryption::Required
+            if node.options.network.routing == RoutingMode::Vxlan
+                && node.options.network.encryption != Encryption::Required
             {
-                needs.ports.push(Ports::udp(node.options.tunnel_port));
+                needs
+                    .ports
+                    .push(Ports::udp(node.options.network.tunnel_port));
             }
             needs.interfaces.extend(
                 node.options
-                    .network()
+                    .network_options()
                     .has_tunnel()
                     .then(|| OVERLAY.to_owned()),
             );
-            if node.options.encryption != Encryption::None {
+            if node.options.network.encryption != Encryption::None {
                 needs.ports.extend(wireguard_ports().map(Ports::udp));
                 needs.interfaces.push("skep-wg+".to_owned());
             }

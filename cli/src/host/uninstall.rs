@@ -149,7 +149,12 @@ async fn clean(node: &Node, record: &Record) -> Result<()> {
     skep_cni::remove_wireguard()
         .await
         .context("remove the WireGuard devices")?;
-    for address in options.cluster_dns.iter().filter(|_| options.serve_dns) {
+    for address in options
+        .dns
+        .cluster_dns
+        .iter()
+        .filter(|_| options.dns.serve_dns)
+    {
         skep_cni::remove_loopback_address(*address)
             .await
             .with_context(|| format!("remove the address {address}"))?;

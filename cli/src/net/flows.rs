@@ -104,7 +104,7 @@ fn selected(batches: Batches, filter: &Filter) -> Batches {
 }
 
 /// Parses a duration into whole seconds, at least 1.
-pub(super) fn seconds(text: &str) -> Result<u32, String> {
+pub(super) fn seconds(text: &str) -> Result<u32, skep_flags::Error> {
     Ok(crate::settings::duration(text)?
         .as_secs()
         .clamp(1, u32::MAX.into()) as u32)

@@ -1,61 +1,26 @@
 //! `skep node --only` and `--cleanup-kube-proxy`.
 
-use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use kube::{Client, Config};
-use skep_noded::{Handover, Serve};
+use skep_noded::{Handover, Mode, StandaloneSettings};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::{Only, chart};
-use crate::settings::{self, default_state_dir};
+use super::chart;
+use crate::settings::default_state_dir;
 
 #[derive(clap::Args)]
 pub(super) struct ServiceProxy {
     /// Path to a kubeconfig [default: the in-cluster service account].
     #[arg(long, requires = "only", value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// The cgroup v2 directory whose sockets are load-balanced [default: the root cgroup].
-    #[arg(long, requires = "only", value_name = "DIR")]
-    cgroup_root: Option<PathBuf>,
-    /// The directory in which the container runtime keeps the pods' network namespaces.
-    #[arg(
-        long,
-        requires = "only",
-        default_value = "/run/netns",
-        value_name = "DIR"
-    )]
-    netns_dir: PathBuf,
-    /// With --only network, the ranges that contain all nodes' pod CIDRs.
-    #[arg(long, requires = "only", value_delimiter = ',', value_name = "CIDR,…")]
-    cluster_cidr: Vec<ipnet::IpNet>,
-    /// The address for /healthz and /livez.
-    #[arg(
-        long,
-        requires = "only",
-        default_value = "[::]:10256",
-        value_name = "ADDRESS:PORT"
-    )]
-    healthz_bind_address: SocketAddr,
-    /// The address for the kubelet's probes, /livez and /readyz.
-    #[arg(long, requires = "only", value_name = "ADDRESS:PORT")]
-    pub(super) probe_address: Option<SocketAddr>,
-    /// Take turns with kube-proxy, and report the state in the Node's condition SkepNetwork
-    /// [default: serve at once, and report nothing].
-    #[arg(long, requires = "only", value_enum, value_name = "WHEN")]
-    takeover: Option<Takeover>,
-    /// How long a node that returns to kube-proxy waits for the connections that Skep translates.
-    #[arg(long, requires = "only", default_value = "3m", value_name = "DURATION", value_parser = settings::duration)]
-    drain_timeout: Duration,
-    /// The API server's --service-node-port-range [default: 30000-32767].
-    #[arg(long, requires = "only", value_name = "FIRST-LAST", value_parser = settings::port_range::<1>)]
-    node_port_range: Option<RangeInclusive<u16>>,
+    #[command(flatten)]
+    pub(super) standalone: StandaloneSettings,
     /// Remove what this component left on the node. With --probe-address, then wait for a signal.
     #[arg(long, requires = "only", env = chart::REMOVE)]
     remove: bool,
@@ -65,27 +30,6 @@ pub(super) struct ServiceProxy {
     /// Run the chart's controller, which creates the CRDs and assigns load balancer addresses.
     #[arg(long, requires = "only", hide = true)]
     controller: bool,
-}
-
-#[derive(Clone, Copy, clap::ValueEnum)]
-enum Takeover {
-    /// While the Node has the label network.skep.io/service-proxy=skep.
-    Label,
-    /// As soon as the tables are complete.
-    Always,
-}
-
-impl ServiceProxy {
-    /// On a host with cgroup v1, the hierarchy of v2 is a subdirectory.
-    pub(super) fn cgroup(&self) -> Option<PathBuf> {
-        let root = self.cgroup_root.clone()?;
-        let is_hybrid = !root.join("cgroup.controllers").exists() && root.join("unified").exists();
-        Some(if is_hybrid {
-            root.join("unified")
-        } else {
-            root
-        })
-    }
 }
 
 /// Runs a component until SIGINT or SIGTERM.
@@ -111,18 +55,20 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
     if args.proxy.remove {
         return remove(args, stop).await;
     }
-    if args.only == Some(Only::Network) {
-        let place = (
-            args.proxy.cgroup(),
-            args.proxy.cluster_cidr.clone(),
-            args.proxy.probe_address,
-        );
-        let options = skep_noded::Options {
-            node_ports: args.proxy.node_port_range.clone(),
-            ..args.options()?
-        };
-        return Box::pin(skep_noded::run_network(options, place, client(args)?, stop)).await;
+    if args.only == Some(Mode::Network) {
+        return Box::pin(skep_noded::run_network(
+            args.options()?,
+            client(args)?,
+            stop,
+        ))
+        .await;
     }
+    run_service_proxy(args, stop).await
+}
+
+/// A proxy that takes turns with kube-proxy reports a failed start on its Node, which brings
+/// kube-proxy back, and tries again. Any other proxy exits.
+async fn run_service_proxy(args: &super::Args, stop: CancellationToken) -> Result<()> {
     let name = args.name()?;
     let client = client(args)?;
     let began = Instant::now();
@@ -136,10 +82,12 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
             "failed to start the service proxy; retrying"
         );
         let waiting = skep_noded::stand_by(
-            (&name, &client),
+            &name,
+            &client,
             handover,
-            args.proxy.probe_address,
-            (&error, began.elapsed()),
+            args.proxy.standalone.probe_address,
+            &error,
+            began.elapsed(),
         );
         match stop.run_until_cancelled(waiting).await {
             Some(waited) => waited?,
@@ -149,17 +97,7 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
 }
 
 fn handover(args: &super::Args) -> Option<Handover> {
-    let serve = match (args.only?, args.proxy.takeover) {
-        (Only::Observe, _) => Serve::Never,
-        (Only::ServiceProxy, Some(Takeover::Label)) => Serve::ByLabel,
-        (Only::ServiceProxy, Some(Takeover::Always)) => Serve::Always,
-        _ => return None,
-    };
-    Some(Handover {
-        serve,
-        drain_timeout: args.proxy.drain_timeout,
-        healthz: args.proxy.healthz_bind_address,
-    })
+    args.proxy.standalone.handover(args.only?)
 }
 
 async fn remove(args: &super::Args, stop: CancellationToken) -> Result<()> {
@@ -168,49 +106,26 @@ async fn remove(args: &super::Args, stop: CancellationToken) -> Result<()> {
         .state_dir
         .clone()
         .unwrap_or_else(|| default_state_dir(&name));
-    if args.only == Some(Only::Network) {
+    if args.only == Some(Mode::Network) {
         skep_noded::remove_network(&state_dir).await?;
     }
     skep_noded::remove_service_proxy(&state_dir, &name)?;
     tracing::info!("removed Skep from this node");
-    if args.proxy.probe_address.is_none() {
+    if args.proxy.standalone.probe_address.is_none() {
         return Ok(());
     }
     // The kubelet created this volume's directory. A pod cannot remove it by its own mount point.
     let own = Path::new("/var/lib/skep");
-    let hosts = Path::new("/proc/1/root/var/lib/skep");
+    let on_host = Path::new("/proc/1/root/var/lib/skep");
     let identity = |path: &Path| path.metadata().map(|it| (it.dev(), it.ino())).ok();
-    if identity(own) == identity(hosts) {
-        let _unless_in_use = std::fs::remove_dir(hosts);
+    if identity(own) == identity(on_host) {
+        let _unless_in_use = std::fs::remove_dir(on_host);
     }
-    skep_noded::report_ready(args.proxy.probe_address, stop).await
+    skep_noded::report_ready(args.proxy.standalone.probe_address, stop).await
 }
 
 async fn serve(args: &super::Args, client: &Client, stop: &CancellationToken) -> Result<()> {
-    let name = args.name()?;
-    let (interfaces, node_ips, keep) = args.node.interfaces_and_addresses()?;
-    let options = skep_noded::ProxyOptions {
-        state_dir: args
-            .state_dir
-            .clone()
-            .unwrap_or_else(|| default_state_dir(&name)),
-        name,
-        node_ips,
-        interfaces,
-        xdp: args.node.xdp,
-        conntrack_max: args.node.conntrack_max,
-        traffic_accounting: !args.node.no_traffic_accounting,
-        conntrack_timeouts: args.node.conntrack_timeouts.unwrap_or_default(),
-        map_sizes: args.node.bpf_map_sizes.unwrap_or_default(),
-        snat_ports: args.node.snat_port_range.clone(),
-        node_ports: args.proxy.node_port_range.clone(),
-        cgroup: args.proxy.cgroup(),
-        handover: handover(args),
-        netns_dir: args.proxy.netns_dir.clone(),
-        healthz: args.proxy.healthz_bind_address,
-        probes: args.proxy.probe_address,
-        teardown: !keep,
-    };
+    let options = args.options()?;
     tokio::spawn(skep_noded::run_service_proxy(
         options,
         client.clone(),

@@ -7,12 +7,11 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use skep_flags::duration;
 use skep_noded::{
     CgroupDriver, ExternalCloud, OutsideRuntime, PullOptions, PullVerification, Reserved,
     ResourceOptions, SecurityOptions,
 };
-
-use super::duration;
 
 /// The lowest priority of the classes `system-cluster-critical` and `system-node-critical`.
 const CRITICAL: i32 = 2_000_000_000;
@@ -268,7 +267,7 @@ fn stage(text: &str) -> Result<(i32, Duration), String> {
         priority
             .parse()
             .map_err(|_| format!("{priority:?} is not a priority"))?,
-        duration(&time)?,
+        duration(&time).map_err(|error| error.to_string())?,
     ))
 }
 

@@ -1,14 +1,12 @@
 //! The network of a full node as an add-on: under another kubelet, and fed by watches (ADR 350).
 
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::LocalBoxFuture;
-use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{EventSource, Node, ObjectReference};
+use k8s_openapi::api::core::v1::{EventSource, Node};
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::runtime::watcher::Config;
 use kube::{Api, Client};
@@ -21,7 +19,12 @@ use skep_supervisor::Tasks;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::{NodeNetwork, Options, Watches, proxy_health, socket_path};
+use crate::loops::start_loops;
+use crate::node::NodeNetwork;
+use crate::options::Options;
+use crate::socket::socket_path;
+use crate::watches::Watches;
+use crate::{own_node, proxy_health};
 
 /// The reason with which the add-on clears its Node's condition `NetworkUnavailable`.
 pub const NETWORK_READY_REASON: &str = "SkepIsUp";
@@ -38,33 +41,20 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The options of the add-on.
-pub struct AddonOptions {
-    /// The labels and pod CIDRs are replaced by those of the Node.
-    pub network: Options,
-    /// The root of the node's cgroup2 hierarchy. If `None`, that of this process.
-    pub cgroup: Option<PathBuf>,
-    /// The ranges that contain all pod CIDRs, if they are known.
-    pub cluster_cidrs: Vec<IpNet>,
-    /// The address for the kubelet's probes.
-    pub probes: Option<SocketAddr>,
-}
-
 struct Addon {
-    options: AddonOptions,
     client: Client,
     recorder: Recorder,
     node: NodeNetwork,
 }
 
 /// Runs until `stop`, which leaves the network and the CNI plugin to the next daemon. `host` is the
-/// result of checking the host.
+/// result of checking the host. The labels and pod CIDRs in `options` are replaced by the Node's.
 ///
 /// # Errors
 /// A part does not start. The Node gets an Event.
 #[inline(never)]
 pub fn run_addon(
-    options: AddonOptions,
+    options: Options,
     lookups: Lookups,
     host: Result<()>,
     client: Client,
@@ -75,23 +65,25 @@ pub fn run_addon(
 }
 
 async fn run_addon_unboxed(
-    options: AddonOptions,
+    mut options: Options,
     lookups: Lookups,
     host: Result<()>,
     client: Client,
     stop: CancellationToken,
 ) -> Result<()> {
+    // A pod cannot tell an upgrade from an uninstall, so an exit removes nothing.
+    options.teardown = false;
     let source = EventSource {
         component: Some("skep-network".to_owned()),
-        host: Some(options.network.name.clone()),
+        host: Some(options.name.clone()),
     };
     let recorder = Recorder::spawn_as(client.clone(), source, stop.clone());
-    let node = NodeNetwork::new(options.network.clone());
+    let probe_address = options.standalone.probe_address;
+    let node = NodeNetwork::new(options);
+
     let parts = stop.child_token();
-    let probes =
-        proxy_health::serve_probes(options.probes, Arc::clone(&node.health), parts.clone());
+    let probes = proxy_health::serve_probes(probe_address, Arc::clone(&node.health), parts.clone());
     let mut addon = Addon {
-        options,
         client,
         recorder,
         node,
@@ -173,10 +165,8 @@ impl Addon {
             self.report_unfit(&error);
             sleep(RETRY_INTERVAL).await;
         }
-        let root = match &self.options.cgroup {
-            Some(dir) => dir.clone(),
-            None => skep_cri::Cgroups::detect()?.unified().dir("/"),
-        };
+
+        let root = self.node.options.standalone.cgroup()?;
         let pods = PODS_CGROUPS
             .iter()
             .map(|name| root.join(name))
@@ -191,24 +181,20 @@ impl Addon {
             .context("install the CNI plugin")?;
 
         let name = &self.node.options.name;
-        let replica = Replica::new(name);
         let mut watches = Watches {
             stream: None,
-            replica: replica.clone(),
+            replica: Replica::new(name),
             node: SharedWatch::default(),
         };
-        self.node
-            .start_loops(&self.client, self.recorder.clone(), &mut watches, tasks)?;
-        let client = self.client.clone();
-        let ranges = self.options.cluster_cidrs.clone();
-        tasks.spawn("watches", move |stop| {
-            let client = client.clone();
-            let replica = replica.clone();
-            let ranges = ranges.clone();
-            stop.run_until_cancelled_owned(async move {
-                skep_netstream::follow_watches(&client, &replica, &ranges).await
-            })
-        });
+        let recorder = self.recorder.clone();
+        start_loops(
+            &self.node,
+            &self.client,
+            recorder,
+            Some(&mut watches),
+            tasks,
+        )?;
+
         let own = skep_informer::watch(
             &self.client,
             Config::default().fields(&format!("metadata.name={name}")),
@@ -296,7 +282,7 @@ impl Addon {
             );
             self.warn("OtherCNIConfig", message);
         }
-        let Some(datapath) = self.node.datapath.clone() else {
+        let Ok(datapath) = self.node.datapath() else {
             return;
         };
         match tokio::task::spawn_blocking(move || Preflight::stray_node_port(&datapath)).await {
@@ -316,13 +302,7 @@ impl Addon {
     }
 
     fn warn(&self, reason: &'static str, message: String) {
-        let name = Some(self.node.options.name.clone());
-        let node = ObjectReference {
-            kind: Some("Node".to_owned()),
-            uid: name.clone(),
-            name,
-            ..Default::default()
-        };
+        let node = own_node::reference(&self.node.options.name);
         self.recorder
             .event(EventType::Warning, node, reason, message);
     }

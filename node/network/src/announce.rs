@@ -21,10 +21,10 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::Options;
 use crate::egress::{EgressAddress, Gateways, Pods};
 use crate::election::{Candidate, Holder, Holders};
 use crate::load_balancers::Addresses;
+use crate::options::Options;
 use crate::resources::{Kind, Objects};
 
 /// A node with this label announces no load balancer address.

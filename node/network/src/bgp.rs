@@ -18,8 +18,8 @@ use skep_telemetry::{Component, Sample, labels, write_metric};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::Options;
 use crate::announce::Routed;
+use crate::options::Options;
 use crate::resources::{Kind, Object, Objects};
 
 /// Interval for rereading the password files.

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::ObjectReference;
 use skep_bpf::{Datapath, Error, Metric};
 use skep_informer::{EventType, Recorder};
-use skep_supervisor::Tasks;
 use tokio_util::sync::CancellationToken;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -15,22 +14,8 @@ const QUIET: Duration = Duration::from_mins(1);
 const ADVICE: &str = "New connections were refused, because the connection table or their sender's share of it is full. \
     Find the sender with `skep net flows --since 10m --verdict dropped`, or raise --conntrack-max.";
 
-pub(crate) fn start(datapath: &Arc<Datapath>, recorder: Recorder, node: &str, tasks: &mut Tasks) {
-    // As the kubelet does, so that `kubectl describe` finds the Event without a lookup of the UID.
-    let name = Some(node.to_owned());
-    let datapath = Arc::clone(datapath);
-    let node = ObjectReference {
-        kind: Some("Node".to_owned()),
-        uid: name.clone(),
-        name,
-        ..ObjectReference::default()
-    };
-    tasks.spawn("conntrack", move |stop| {
-        run(Arc::clone(&datapath), recorder.clone(), node.clone(), stop)
-    });
-}
-
-async fn run(
+/// Sweeps the table until `stop`. `node` gets an Event when connections were refused.
+pub(crate) async fn run(
     datapath: Arc<Datapath>,
     recorder: Recorder,
     node: ObjectReference,

@@ -15,12 +15,12 @@ use futures::stream::BoxStream;
 use skep_cni::{Attachment, Network, add_loopback_address, remove_loopback_address};
 use skep_dns::{Change, PodInterface, Process};
 use skep_netstream::Replica;
-use skep_supervisor::Tasks;
 use skep_telemetry::Component;
 use tokio_stream::wrappers::WatchStream;
 
-use crate::options::{Options, parse_domain};
+use crate::options::Options;
 use crate::quarantine::Quarantine;
+use crate::settings::{ParseError, parse_domain};
 
 /// The directory of the DNS server, which holds its copy of the zone.
 fn dns_dir(state_dir: &Path) -> PathBuf {
@@ -29,7 +29,7 @@ fn dns_dir(state_dir: &Path) -> PathBuf {
 
 /// The directory of the node's DNS server, if it runs one.
 pub(crate) fn server_dir(options: &Options) -> Option<PathBuf> {
-    (!options.dns_addresses.is_empty()).then(|| dns_dir(&options.state_dir))
+    (!options.dns_addresses().is_empty()).then(|| dns_dir(&options.state_dir))
 }
 
 /// Adds the server's addresses to the node, and returns the fallback socket at the first. Without
@@ -38,12 +38,12 @@ pub(crate) fn server_dir(options: &Options) -> Option<PathBuf> {
 /// # Errors
 /// An address cannot be added, or another process uses the port.
 pub(crate) async fn reserve(options: &Options) -> Result<Option<OwnedFd>> {
-    for address in &options.dns_addresses {
+    for address in options.dns_addresses() {
         add_loopback_address(*address)
             .await
             .with_context(|| format!("add the cluster DNS address {address}"))?;
     }
-    let Some(first) = options.dns_addresses.first() else {
+    let Some(first) = options.dns_addresses().first() else {
         skep_dns::stop(&dns_dir(&options.state_dir))
             .context("stop the DNS server of an earlier daemon")?;
         return Ok(None);
@@ -53,59 +53,71 @@ pub(crate) async fn reserve(options: &Options) -> Result<Option<OwnedFd>> {
     Ok(Some(socket))
 }
 
-/// Adds the loop that runs the DNS server. Each run starts a new server, which takes over from the
-/// last one.
-///
-/// # Errors
-/// The cluster's domain is invalid.
-pub(crate) fn start(
-    options: &Options,
+/// The loop that runs the DNS server, without the state of one run.
+#[derive(Clone)]
+pub(crate) struct DnsLoop {
+    server: skep_dns::Options,
     network: Arc<Network>,
     replica: Replica,
     quarantine: Quarantine,
-    tasks: &mut Tasks,
-) -> Result<()> {
-    let server = skep_dns::Options {
-        addresses: options.dns_addresses.clone(),
-        domain: parse_domain(&options.cluster_domain)?,
-        resolv_conf: options.resolv_conf.clone(),
-        stubs: options
-            .stub_domains
-            .iter()
-            .map(|stub| stub.0.clone())
-            .collect(),
-        dir: dns_dir(&options.state_dir),
-        pin_dir: Some(options.pin_dir()),
-        fqdn_ttl_min_s: options.fqdn_ttl_min_s,
-    };
-    let dir = server.dir.clone();
-    let running = Arc::downgrade(&network);
-    Component::Node.registry().add_source(move |text| {
-        if running.strong_count() > 0 {
-            skep_dns::write_metrics(text, &dir);
-        }
-    });
-    tasks.spawn("dns", move |stop| {
-        let interfaces = WatchStream::new(network.subscribe());
-        let interfaces = interfaces
+}
+
+impl DnsLoop {
+    /// Also registers the server's metrics.
+    ///
+    /// # Errors
+    /// The cluster's domain is invalid.
+    pub(crate) fn new(
+        options: &Options,
+        network: Arc<Network>,
+        replica: Replica,
+        quarantine: Quarantine,
+    ) -> Result<Self, ParseError> {
+        let dns = &options.dns;
+        let server = skep_dns::Options {
+            addresses: options.dns_addresses().to_vec(),
+            domain: parse_domain(&dns.cluster_domain)?,
+            resolv_conf: dns.resolv_conf().to_owned(),
+            stubs: dns.stub_domains.iter().map(|stub| stub.0.clone()).collect(),
+            dir: dns_dir(&options.state_dir),
+            pin_dir: Some(options.pin_dir()),
+            fqdn_ttl_min_s: dns.fqdn_min_ttl,
+        };
+
+        let dir = server.dir.clone();
+        let running = Arc::downgrade(&network);
+        Component::Node.registry().add_source(move |text| {
+            // The registry is global, and outlives the node.
+            if running.strong_count() > 0 {
+                skep_dns::write_metrics(text, &dir);
+            }
+        });
+        Ok(Self {
+            server,
+            network,
+            replica,
+            quarantine,
+        })
+    }
+
+    /// Starts a new server, which takes over from the last one. Returns if the server fails.
+    pub(crate) async fn run(self) {
+        let interfaces = WatchStream::new(self.network.subscribe())
             .map(|attachments| attachments.iter().map(interface).collect::<Vec<_>>())
             .boxed();
-        let run = run(
-            server.clone(),
-            interfaces,
-            zone::changes(replica.events(), replica.events(), &quarantine),
+        let changes = zone::changes(
+            self.replica.events(),
+            self.replica.events(),
+            &self.quarantine,
         );
-        stop.run_until_cancelled_owned(async move {
-            if let Err(error) = run.await {
-                tracing::error!(%error, "the DNS server failed; starting a new one");
-            }
-        })
-    });
-    Ok(())
+        if let Err(error) = serve(self.server, interfaces, changes).await {
+            tracing::error!(%error, "the DNS server failed; starting a new one");
+        }
+    }
 }
 
 /// Starts a server, and keeps it up to date until it fails or an input ends.
-async fn run(
+async fn serve(
     options: skep_dns::Options,
     mut interfaces: BoxStream<'static, Vec<PodInterface>>,
     mut changes: BoxStream<'static, Change>,

@@ -11,11 +11,11 @@ use kube::api::{Api, Patch, PatchParams};
 use serde_json::{Map, Value, json};
 use skep_cni::{WireGuard, WireGuardStatus};
 use skep_netmodel::{
-    Encryption, Keys, NodeSpec, Nodes, PublicKey, RoutingMode, WIREGUARD_KEYS, WIREGUARD_ROTATE,
-    plan_routing, plan_wireguard,
+    Keys, NodeSpec, Nodes, PublicKey, RoutingMode, WIREGUARD_KEYS, WIREGUARD_ROTATE, plan_routing,
+    plan_wireguard,
 };
 
-use crate::Options;
+use crate::options::Options;
 
 /// A key is replaced at this age, in seconds. WireGuard renews its session keys every two minutes.
 const KEY_AGE_MAX_S: i64 = 30 * 24 * 3_600;
@@ -73,7 +73,7 @@ impl Encryptor {
             return Ok(BTreeSet::new());
         };
         let own = nodes.get(&options.name);
-        let is_required = options.encryption == Encryption::Required;
+        let is_required = options.requires_encryption();
         let mut status = wireguard
             .status()
             .await
@@ -122,7 +122,7 @@ impl Encryptor {
         }
         for &address in &options.node_ips {
             let ensured = wireguard
-                .ensure_rule(address, options.tunnel_port, is_required)
+                .ensure_rule(address, options.settings.tunnel_port, is_required)
                 .await;
             ensured.context("route the tunnel through WireGuard")?;
         }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use ipnet::IpNet;
 use skep_bpf::{Datapath, InterfaceSpec};
 use skep_cni::{Uplink, Uplinks, accept_router_advertisements};
@@ -13,8 +13,6 @@ use skep_observe::{Difference, Inspector, Verify};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The longest name that the kernel accepts for an interface.
-const NAME_LEN_MAX: usize = 15;
 /// The pause before a retry after an error. If the error came from an interface that has just
 /// disappeared, the event for it comes earlier.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
@@ -30,21 +28,6 @@ pub(crate) struct Interfaces {
     /// Whether the pods are ours. Otherwise, the interfaces to local pods are left alone.
     has_pods: bool,
     addresses: watch::Sender<Vec<IpAddr>>,
-}
-
-/// # Errors
-/// The first name that is not valid for an interface.
-pub(crate) fn validate(names: &[String]) -> Result<()> {
-    for name in names {
-        let fits = !name.is_empty()
-            && name.len() <= NAME_LEN_MAX
-            && !matches!(name.as_str(), "." | ".." | "lo");
-        ensure!(
-            fits && !name.contains(|c: char| c == '/' || c == ':' || c.is_whitespace()),
-            "interfaces: {name:?} is not a valid external interface name"
-        );
-    }
-    Ok(())
 }
 
 impl Interfaces {
@@ -234,24 +217,5 @@ impl Verify for Interfaces {
         self.datapath.sync_interfaces(&self.specs(&interfaces))?;
         let routes = self.uplinks.route_mtus().borrow().clone();
         self.datapath.sync_route_mtus(&routes)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::validate;
-
-    #[test]
-    fn invalid_interface_names_are_refused() {
-        let check = |name: &str| validate(&["eth0".to_owned(), name.to_owned()]);
-        for good in ["eth1", "bond0.100", "enp0s31f6"] {
-            assert!(check(good).is_ok(), "{good}");
-        }
-        for bad in ["", "lo", "..", "a/b", "eth0 eth1", "sixteen-letters-"] {
-            assert!(
-                check(bad).is_err_and(|error| error.to_string().starts_with("interfaces: ")),
-                "{bad}"
-            );
-        }
     }
 }

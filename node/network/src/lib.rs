@@ -1,9 +1,10 @@
 //! The node's network: the control loops that write Services, policy and routes to the kernel,
 //! announce addresses, and answer DNS queries.
 //!
-//! [`NodeNetwork`] is the network of a full node. [`run_service_proxy`] only serves Services, in
-//! place of kube-proxy. [`run_addon`] runs the whole network under another kubelet. For all, the
-//! caller checks the host and locks the state directory.
+//! [`NodeNetwork`] opens the parts that its [`Mode`] has, and [`start_loops`] starts the loops of
+//! that mode. A whole node calls both itself. [`run_addon`] does so for the network under another
+//! kubelet, and [`run_service_proxy`] for Services alone, in place of kube-proxy. For all, the
+//! caller checks the host and locks the state directory. The flags are declared in `settings.rs`.
 //!
 //! Invariants:
 //! * a new daemon adopts the pod network and the kernel's tables of the previous one. It removes no
@@ -12,12 +13,9 @@
 //! * a loop that panics is restarted with a new model and a new list, and leaves out the object on
 //!   which it panicked.
 //!
-//! Tasks: the loop for external interfaces, the removal of stale sockets, outlier detection, the
-//! service loop with a listener for each health check node port, the health checks of the proxy,
-//! the policy loop, the routing loop, the loop for announcements with its election, the loop for
-//! BGP with a task for each session and a thread for each BFD session, the garbage collection of
-//! flows, the loop for the DNS server, the socket's server, and the writer of Events. The service
-//! loop, the policy loop and the loop for connections to sleeping Services each have a thread.
+//! Tasks: the table in `loops.rs` lists all loops. Besides, there are the socket's server, a
+//! listener for each health check node port, a task for each BGP session and a thread for each BFD
+//! session. The loops for Services, policy and connections to sleeping Services each have a thread.
 //!
 //! Channels: each loop reads the replica of the network stream in [`Watches`]. Those for Services,
 //! policy and routing mark the revisions that they have written. Notices reach the writer of
@@ -41,12 +39,15 @@ mod endpoints;
 mod host_ports;
 mod inputs;
 mod interfaces;
+mod kube_proxy;
 mod load_balancers;
 mod loops;
 mod metrics;
+mod mode;
 mod node;
 mod options;
 mod outliers;
+mod own_node;
 mod policy;
 mod proxy;
 mod proxy_health;
@@ -55,7 +56,9 @@ mod reporter;
 mod resources;
 mod routing;
 mod service_health;
+mod service_watches;
 mod services;
+mod settings;
 mod sizes;
 mod sleep;
 mod socket;
@@ -63,17 +66,20 @@ mod stale;
 mod traffic;
 mod watches;
 
-pub use addon::{AddonOptions, NETWORK_READY_REASON, remove_addon, run_addon};
+pub use addon::{NETWORK_READY_REASON, remove_addon, run_addon};
+pub use kube_proxy::{ProxyState, stand_by};
+pub use loops::start_loops;
+pub use mode::Mode;
 pub use node::NodeNetwork;
-pub use options::{Options, StubDomain};
-pub use proxy::{
-    Handover, PROXY_CONDITION, ProxyOptions, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve,
-    run_service_proxy, stand_by, validate_node_name,
-};
+pub use options::{Options, OptionsError, validate_node_name};
+pub use own_node::{PROXY_CONDITION, SERVING_LABEL, SWITCH_LABEL};
+pub use proxy::run_service_proxy;
 pub use proxy_health::report_ready;
+pub use settings::{
+    DnsSettings, Handover, NetworkSettings, ParseError, Serve, StandaloneSettings, StubDomain,
+    TakeoverTrigger,
+};
 pub use skep_bpf::remove_wait_device;
 pub use skep_dns::{is_server as is_dns_server, server_main as dns_server_main};
 pub use socket::socket_path;
 pub use watches::Watches;
-
-use skep_netmodel::ZONE;

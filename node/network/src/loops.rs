@@ -1,269 +1,529 @@
-//! Connects the node's loops to their watches and to each other.
+//! The loops of a node's network, and the modes in which each one runs (ADR 370).
 //!
-//! State captured here outlives a loop's restart. Each run rebuilds everything else.
+//! A loop is a row in [`LOOPS`] and a function that connects it to its inputs. What that function
+//! captures outlives a restart of the loop. Each run rebuilds everything else.
 
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use skep_bpf::Datapath;
-use skep_cni::Network;
+use k8s_openapi::api::core::v1::Node;
+use skep_bpf::Phase;
 use skep_informer::{Feed, Recorder};
-use skep_netmodel::NodeIdentity;
+use skep_netmodel::{NodeIdentity, ZONE};
 use skep_netstream::v1::Kind;
 use skep_supervisor::Tasks;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
-use crate::announce::Announcer;
+use crate::announce::{Announcer, Routed};
 use crate::directory::PodDirectory;
 use crate::encryption::Encryptor;
 use crate::inputs::on_own_thread;
+use crate::kube_proxy::{Lifecycle, Status, Takeover};
 use crate::load_balancers::Addresses;
+use crate::mode::Mode::{self, Network, Observe, ServiceProxy};
 use crate::node::NodeNetwork;
+use crate::options::Options;
 use crate::quarantine::Quarantine;
-use crate::reporter::Reporter;
+use crate::reporter::{Notices, Reporter};
 use crate::routing::Routing;
 use crate::services::ServiceLoop;
+use crate::settings::Serve;
 use crate::watches::Watches;
 use crate::{
-    Options, ZONE, bgp, conntrack, dns, host_ports, policy, proxy_health, services, sleep, stale,
+    bgp, conntrack, dns, host_ports, outliers, own_node, policy, proxy_health, service_watches,
+    services, sleep, stale,
 };
 
-/// The loops of a node's network while they are started.
-struct Loops<'a> {
+const ALL: &[Mode] = &[Mode::Node, Network, ServiceProxy, Observe];
+/// The modes in which Skep is the CNI plugin.
+const CNI: &[Mode] = &[Mode::Node, Network];
+/// The modes in which Skep runs beside another CNI plugin.
+const PROXY: &[Mode] = &[ServiceProxy, Observe];
+
+/// All loops, in the order in which they start.
+const LOOPS: &[Loop] = &[
+    Loop::new("conntrack", ALL, start_conntrack),
+    // A service proxy does not watch all Nodes, so proxies cannot agree on who writes Events.
+    Loop::new("events", CNI, start_events),
+    Loop::new("routing", CNI, start_routing),
+    Loop::new("announcements", CNI, start_announcements),
+    Loop::new("bgp", CNI, start_bgp),
+    Loop::new("stale-sockets", ALL, start_stale_sockets),
+    Loop::new("outliers", ALL, start_outliers),
+    Loop::new("sleep", CNI, start_sleep),
+    Loop::new("interfaces", ALL, start_interfaces),
+    Loop::new("takeover", PROXY, start_takeover),
+    // After "takeover", whose state it uses.
+    Loop::new("lifecycle", PROXY, start_lifecycle),
+    Loop::new("proxy-health", CNI, start_health),
+    Loop::new("health", PROXY, start_health_in_turn),
+    Loop::new("services", ALL, start_services),
+    Loop::new("network-policy", CNI, start_policy),
+    Loop::new("traffic", ALL, start_traffic),
+    Loop::new("flow-export", CNI, start_flow_export),
+    Loop::new("dns", &[Mode::Node], start_dns),
+    // Last, so that every reader of the replica is registered before the first objects arrive.
+    Loop::new("watches", &[Network], start_watches),
+];
+
+/// A supervised task.
+struct Loop {
+    /// The name in logs and metrics.
+    name: &'static str,
+    modes: &'static [Mode],
+    /// Calls [`Wiring::spawn`], unless the options turn the loop off.
+    start: fn(&mut Wiring<'_>) -> Result<()>,
+}
+
+/// What the loops are connected to while they start.
+struct Wiring<'a> {
     node: &'a NodeNetwork,
     options: &'a Options,
     client: &'a kube::Client,
-    watches: &'a mut Watches,
+    recorder: Recorder,
+    watches: Option<&'a mut Watches>,
     tasks: &'a mut Tasks,
+    /// The name of the loop that is being started.
+    name: &'static str,
+    /// Problems with objects, from any loop to "events". Without that loop they are only logged.
+    reporter: Reporter,
+    notices: Notices,
+    /// The addresses of load balancers, from "services" to "announcements".
+    balancers: Channel<Addresses>,
+    /// The addresses to advertise, from "announcements" to "bgp".
+    routed: Channel<Routed>,
+    /// Set by "takeover", for "lifecycle".
+    takeover: Option<Arc<Takeover>>,
 }
 
-impl NodeNetwork {
-    /// Subscribes the loops to `watches`, and adds them to `tasks`.
-    ///
-    /// # Errors
-    /// The network is not open.
-    pub fn start_loops(
-        &self,
-        client: &kube::Client,
-        recorder: Recorder,
-        watches: &mut Watches,
-        tasks: &mut Tasks,
-    ) -> Result<()> {
-        let datapath = self.datapath.clone().context("the datapath is not open")?;
-        let network = self.network.clone().context("the network is not open")?;
-        let mut loops = Loops {
-            node: self,
-            options: &self.options,
-            client,
-            watches,
-            tasks,
-        };
-        conntrack::start(&datapath, recorder.clone(), &self.options.name, loops.tasks);
-        let reporter = loops.start_reporter(recorder);
-        let balancers = watch::Sender::default();
-        loops.start_announcements(&datapath, &network, balancers.subscribe());
-        loops.start_services(&network, &reporter, balancers)?;
-        loops.start_policy(&reporter)?;
-        if let Some(accounting) = self.accounting.clone() {
-            accounting.start(Some(loops.watches.replica.clone()), loops.tasks);
-        }
-        if let Some(inspect) = self
-            .inspect
-            .clone()
-            .filter(|_| self.options.flow_export.is_on())
-        {
-            let export = self.options.flow_export.clone();
-            loops.tasks.spawn("flow-export", move |stop| {
-                export.clone().run(inspect.clone(), stop)
-            });
-        }
-        if self.options.dns_addresses.is_empty() {
-            return Ok(());
-        }
-        dns::start(
-            &self.options,
-            network,
-            loops.watches.replica.clone(),
-            Quarantine::new(&reporter),
-            loops.tasks,
-        )
+/// Both ends of a `watch` channel. The receiver exists before any loop runs, so it misses no
+/// change, whichever loop starts first.
+struct Channel<T> {
+    sender: watch::Sender<T>,
+    receiver: watch::Receiver<T>,
+}
+
+/// Adds the loops of the network's mode to `tasks`, and subscribes them to `watches`. A service
+/// proxy has no `watches`: its loops watch the API server themselves.
+///
+/// # Errors
+/// The network is not open, or a loop of the mode needs `watches`.
+pub fn start_loops(
+    node: &NodeNetwork,
+    client: &kube::Client,
+    recorder: Recorder,
+    watches: Option<&mut Watches>,
+    tasks: &mut Tasks,
+) -> Result<()> {
+    let (reporter, notices) = Reporter::new();
+    let mut wiring = Wiring {
+        node,
+        options: &node.options,
+        client,
+        recorder,
+        watches,
+        tasks,
+        name: "",
+        reporter,
+        notices,
+        balancers: Channel::new(),
+        routed: Channel::new(),
+        takeover: None,
+    };
+    for row in loops_of(node.options.mode) {
+        wiring.name = row.name;
+        (row.start)(&mut wiring).with_context(|| format!("start the loop {}", row.name))?;
+    }
+    Ok(())
+}
+
+fn loops_of(mode: Mode) -> impl Iterator<Item = &'static Loop> {
+    LOOPS.iter().filter(move |row| row.modes.contains(&mode))
+}
+
+impl Loop {
+    const fn new(
+        name: &'static str,
+        modes: &'static [Mode],
+        start: fn(&mut Wiring<'_>) -> Result<()>,
+    ) -> Self {
+        Self { name, modes, start }
     }
 }
 
-impl Loops<'_> {
-    fn start_reporter(&mut self, recorder: Recorder) -> Reporter {
-        let (reporter, notices) = Reporter::new();
-        let nodes = self.watches.replica.clone();
-        let api = (self.client.clone(), recorder);
-        let name = self.options.name.clone();
-        self.tasks.spawn("events", move |stop| {
-            notices
-                .clone()
-                .run(api.clone(), name.clone(), nodes.events(), stop)
-        });
-        reporter
+impl<T: Default> Channel<T> {
+    fn new() -> Self {
+        let (sender, receiver) = watch::channel(T::default());
+        Self { sender, receiver }
     }
+}
 
-    fn start_announcements(
+impl Wiring<'_> {
+    /// Starts the current loop. `run` creates one run, and is called again after a panic.
+    fn spawn<F: Future + Send>(
         &mut self,
-        datapath: &Arc<Datapath>,
-        network: &Arc<Network>,
-        balancers: watch::Receiver<Addresses>,
+        run: impl Fn(CancellationToken) -> F + Send + Sync + 'static,
     ) {
-        let options = self.options.clone();
-        let kernel = Arc::clone(datapath);
-        let network = Arc::clone(network);
-        let nodes = self.watches.replica.reader(&[Kind::Node]);
-        let replica = self.watches.replica.clone();
-        let client = self.client.clone();
-        let wireguard = self.node.wireguard.clone();
-        self.tasks.spawn("routing", move |stop| {
-            let encryptor = Encryptor::new(client.clone(), wireguard.clone());
-            Routing::new(
-                options.clone(),
-                Arc::clone(&kernel),
-                Arc::clone(&network),
-                encryptor,
-            )
-            .run(nodes.items(), stop)
-        });
-        let (routed, announced) = watch::channel(None);
-        let options = self.options.clone();
-        let client = self.client.clone();
-        let kernel = Arc::clone(datapath);
-        let own = Feed::named(&client, &mut self.watches.node, &options.name);
-        self.tasks.spawn("announcements", move |stop| {
-            let inputs = (own.events(), replica.clone());
-            Announcer::new(
-                &options,
-                &client,
-                Arc::clone(&kernel),
-                inputs,
-                balancers.clone(),
-                routed.clone(),
-            )
-            .run(stop)
-        });
-        let options = self.options.clone();
-        let client = self.client.clone();
-        let peers = Arc::clone(&self.node.peers);
-        self.tasks.spawn("bgp", move |stop| {
-            bgp::run(
-                options.clone(),
-                client.clone(),
-                announced.clone(),
-                Arc::clone(&peers),
-                stop,
-            )
-        });
+        self.tasks.spawn(self.name, run);
     }
 
-    fn start_services(
-        &mut self,
-        network: &Arc<Network>,
-        reporter: &Reporter,
-        balancers: watch::Sender<Addresses>,
-    ) -> Result<()> {
-        let Self {
-            node,
-            options,
-            client,
-            watches,
-            tasks,
-        } = self;
-        let tables = node.tables.clone().context("the datapath is not open")?;
-        let interfaces = node
-            .interfaces
+    fn watches(&mut self) -> Result<&mut Watches> {
+        self.watches
+            .as_deref_mut()
+            .context("this mode has no replica")
+    }
+
+    /// Subscribes to the node's own Node object.
+    fn own_node(&mut self) -> Result<Feed<Node>> {
+        let client = self.client;
+        let name = &self.options.name;
+        Ok(Feed::named(client, &mut self.watches()?.node, name))
+    }
+}
+
+fn start_conntrack(wiring: &mut Wiring<'_>) -> Result<()> {
+    let datapath = wiring.node.datapath()?;
+    let recorder = wiring.recorder.clone();
+    let node = own_node::reference(&wiring.options.name);
+
+    wiring.spawn(move |stop| {
+        conntrack::run(Arc::clone(&datapath), recorder.clone(), node.clone(), stop)
+    });
+    Ok(())
+}
+
+fn start_events(wiring: &mut Wiring<'_>) -> Result<()> {
+    let notices = wiring.notices.clone();
+    let replica = wiring.watches()?.replica.clone();
+    let api = (wiring.client.clone(), wiring.recorder.clone());
+    let name = wiring.options.name.clone();
+
+    wiring.spawn(move |stop| {
+        notices
             .clone()
-            .context("the datapath is not open")?;
-        services::start_maintenance(
-            &tables,
-            stale::PodNamespaces::Own(network.subscribe()),
-            tasks,
+            .run(api.clone(), name.clone(), replica.events(), stop)
+    });
+    Ok(())
+}
+
+fn start_routing(wiring: &mut Wiring<'_>) -> Result<()> {
+    let options = wiring.options.clone();
+    let datapath = wiring.node.datapath()?;
+    let network = wiring.node.network()?;
+    let client = wiring.client.clone();
+    let wireguard = wiring.node.wireguard.clone();
+    let nodes = wiring.watches()?.replica.reader(&[Kind::Node]);
+
+    wiring.spawn(move |stop| {
+        let encryptor = Encryptor::new(client.clone(), wireguard.clone());
+        let routing = Routing::new(
+            options.clone(),
+            Arc::clone(&datapath),
+            Arc::clone(&network),
+            encryptor,
         );
-        let sleepers = Arc::clone(&tables);
-        let server = watches.stream.clone();
-        let replica = watches.replica.clone();
-        tasks.spawn("sleep", move |stop| {
-            on_own_thread(sleep::run(
-                Arc::clone(&sleepers),
-                server.clone(),
-                replica.clone(),
-                stop,
-            ))
+        routing.run(nodes.items(), stop)
+    });
+    Ok(())
+}
+
+fn start_announcements(wiring: &mut Wiring<'_>) -> Result<()> {
+    let options = wiring.options.clone();
+    let client = wiring.client.clone();
+    let datapath = wiring.node.datapath()?;
+    let own_node = wiring.own_node()?;
+    let replica = wiring.watches()?.replica.clone();
+    let balancers = wiring.balancers.receiver.clone();
+    let routed = wiring.routed.sender.clone();
+
+    wiring.spawn(move |stop| {
+        let announcer = Announcer::new(
+            &options,
+            &client,
+            Arc::clone(&datapath),
+            (own_node.events(), replica.clone()),
+            balancers.clone(),
+            routed.clone(),
+        );
+        announcer.run(stop)
+    });
+    Ok(())
+}
+
+fn start_bgp(wiring: &mut Wiring<'_>) -> Result<()> {
+    let options = wiring.options.clone();
+    let client = wiring.client.clone();
+    let routed = wiring.routed.receiver.clone();
+    let peers = Arc::clone(&wiring.node.peers);
+
+    wiring.spawn(move |stop| {
+        bgp::run(
+            options.clone(),
+            client.clone(),
+            routed.clone(),
+            Arc::clone(&peers),
+            stop,
+        )
+    });
+    Ok(())
+}
+
+fn start_stale_sockets(wiring: &mut Wiring<'_>) -> Result<()> {
+    let datapath = wiring.node.datapath()?;
+    let pods = wiring.node.pod_namespaces();
+    let removed = wiring.node.tables()?.backends_removed();
+
+    wiring.spawn(move |stop| {
+        stale::run(
+            Arc::clone(&datapath),
+            pods.clone(),
+            Arc::clone(&removed),
+            stop,
+        )
+    });
+    Ok(())
+}
+
+fn start_outliers(wiring: &mut Wiring<'_>) -> Result<()> {
+    let tables = wiring.node.tables()?;
+
+    wiring.spawn(move |stop| outliers::run(Arc::clone(&tables), stop));
+    Ok(())
+}
+
+fn start_sleep(wiring: &mut Wiring<'_>) -> Result<()> {
+    let tables = wiring.node.tables()?;
+    let watches = wiring.watches()?;
+    let server = watches.stream.clone();
+    let replica = watches.replica.clone();
+
+    wiring.spawn(move |stop| {
+        on_own_thread(sleep::run(
+            Arc::clone(&tables),
+            server.clone(),
+            replica.clone(),
+            stop,
+        ))
+    });
+    Ok(())
+}
+
+fn start_interfaces(wiring: &mut Wiring<'_>) -> Result<()> {
+    let interfaces = wiring.node.interfaces()?;
+
+    wiring.spawn(move |stop| Arc::clone(&interfaces).run(stop));
+    Ok(())
+}
+
+fn start_takeover(wiring: &mut Wiring<'_>) -> Result<()> {
+    let datapath = wiring.node.datapath()?;
+    // An observer's role may not allow it to watch Pods. It needs this loop only to hand back a
+    // node that an earlier daemon served.
+    let never_serves = wiring
+        .options
+        .handover()
+        .is_some_and(|it| it.serve == Serve::Never);
+    if never_serves && datapath.phase() == Phase::Observing {
+        return Ok(());
+    }
+
+    let takeover = Arc::new(Takeover::new(datapath, wiring.node.pod_namespaces()));
+    wiring.takeover = Some(Arc::clone(&takeover));
+    let client = wiring.client.clone();
+    let name = wiring.options.name.clone();
+
+    wiring.spawn(move |stop| {
+        stop.run_until_cancelled_owned(Arc::clone(&takeover).run(client.clone(), name.clone()))
+    });
+    Ok(())
+}
+
+fn start_lifecycle(wiring: &mut Wiring<'_>) -> Result<()> {
+    let Some(handover) = wiring.options.handover() else {
+        return Ok(());
+    };
+    let client = wiring.client.clone();
+    let name = wiring.options.name.clone();
+    let lifecycle = Lifecycle {
+        handover,
+        datapath: wiring.node.datapath()?,
+        takeover: wiring.takeover.clone(),
+        health: Arc::clone(&wiring.node.health),
+        status: Arc::new(Status::new(&client, &name, wiring.recorder.clone())),
+    };
+
+    wiring.spawn(move |stop| lifecycle.clone().run(client.clone(), name.clone(), stop));
+    Ok(())
+}
+
+fn start_health(wiring: &mut Wiring<'_>) -> Result<()> {
+    let name = wiring.options.name.clone();
+    let own_node = wiring.own_node()?;
+    let health = Arc::clone(&wiring.node.health);
+
+    wiring.spawn(move |stop| {
+        proxy_health::run(name.clone(), own_node.events(), Arc::clone(&health), stop)
+    });
+    Ok(())
+}
+
+fn start_health_in_turn(wiring: &mut Wiring<'_>) -> Result<()> {
+    let address = wiring.options.standalone.healthz_bind_address;
+    let health = Arc::clone(&wiring.node.health);
+
+    wiring.spawn(move |stop| {
+        stop.run_until_cancelled_owned(proxy_health::serve_in_turn(address, Arc::clone(&health)))
+    });
+    Ok(())
+}
+
+fn start_services(wiring: &mut Wiring<'_>) -> Result<()> {
+    let options = wiring.options;
+    let writer = ServiceLoop {
+        tables: wiring.node.tables()?,
+        timing: Arc::clone(&wiring.node.programming),
+        health: Arc::clone(&wiring.node.health),
+        balancers: wiring.balancers.sender.clone(),
+        quarantine: Quarantine::new(&wiring.reporter),
+    };
+
+    // A service proxy has no replica, and leaves host ports to the pods' CNI plugin.
+    if wiring.watches.is_none() {
+        let name = options.name.clone();
+        let client = wiring.client.clone();
+        wiring.spawn(move |stop| {
+            service_watches::run(name.clone(), client.clone(), writer.clone(), stop)
         });
-        let addresses = interfaces.addresses();
-        let attachments = network.subscribe();
-        tasks.spawn("interfaces", move |stop| Arc::clone(&interfaces).run(stop));
-        let identity = NodeIdentity {
-            name: options.name.clone(),
-            zone: options.labels.get(ZONE).cloned(),
-            addresses: addresses.borrow().clone(),
-            dns_addresses: options.dns_addresses.clone(),
-        };
-        let timing = Arc::clone(&node.programming);
-        let quarantine = Quarantine::new(reporter);
-        let writer = ServiceLoop {
+        return Ok(());
+    }
+
+    let addresses = wiring.node.interfaces()?.addresses();
+    let attachments = wiring.node.network()?.subscribe();
+    let identity = NodeIdentity {
+        name: options.name.clone(),
+        zone: options.labels.get(ZONE).cloned(),
+        addresses: addresses.borrow().clone(),
+        dns_addresses: options.dns_addresses().to_vec(),
+    };
+    let own_node = wiring.own_node()?;
+    let replica = wiring.watches()?.replica.clone();
+    let services = replica.reader(&[Kind::Service, Kind::Slice]);
+
+    wiring.spawn(move |stop| {
+        let host_ports = host_ports::follow(attachments.clone(), addresses.clone());
+        let zones = services::zones(own_node.events());
+        let inputs = writer.follow(services.items(), host_ports, zones, replica.events());
+        on_own_thread(writer.clone().run(inputs, identity.clone(), stop))
+    });
+    Ok(())
+}
+
+fn start_policy(wiring: &mut Wiring<'_>) -> Result<()> {
+    let tables = wiring.node.policy_tables()?;
+    let timing = Arc::clone(&wiring.node.policy_timing);
+    let quarantine = Quarantine::new(&wiring.reporter);
+    let watches = wiring.watches()?;
+    // The stream has only the pods that this node needs. The names of others are asked for.
+    if let Some(stream) = watches.stream.clone() {
+        tables.set_directory(PodDirectory::new(stream));
+    }
+    let kinds = [
+        Kind::Namespace,
+        Kind::Pod,
+        Kind::Policy,
+        Kind::ClusterPolicy,
+    ];
+    let policies = watches.replica.reader(&kinds);
+
+    wiring.spawn(move |stop| {
+        let inputs = policy::follow(&quarantine, policies.items());
+        let tables = Arc::clone(&tables);
+        let timing = Arc::clone(&timing);
+        on_own_thread(policy::run(
+            inputs,
             tables,
             timing,
-            health: Arc::clone(&node.health),
-            balancers,
-            quarantine,
-        };
-        let name = options.name.clone();
-        let health = Arc::clone(&writer.health);
-        let own = Feed::named(client, &mut watches.node, &name);
-        tasks.spawn("proxy-health", move |stop| {
-            proxy_health::run(name.clone(), own.events(), Arc::clone(&health), stop)
-        });
-        let own = Feed::named(client, &mut watches.node, &options.name);
-        let services = watches.replica.reader(&[Kind::Service, Kind::Slice]);
-        let nodes = watches.replica.clone();
-        tasks.spawn("services", move |stop| {
-            let host_ports = host_ports::follow(attachments.clone(), addresses.clone());
-            let inputs = writer.follow(
-                services.items(),
-                host_ports,
-                services::zones(own.events()),
-                nodes.events(),
-            );
-            on_own_thread(writer.clone().run(inputs, identity.clone(), stop))
-        });
-        Ok(())
+            quarantine.clone(),
+            stop,
+        ))
+    });
+    Ok(())
+}
+
+fn start_traffic(wiring: &mut Wiring<'_>) -> Result<()> {
+    let Some(accounting) = wiring.node.accounting.clone() else {
+        return Ok(());
+    };
+    let nodes = wiring.watches.as_ref().map(|it| it.replica.clone());
+
+    wiring.spawn(move |stop| stop.run_until_cancelled_owned(accounting.clone().run(nodes.clone())));
+    Ok(())
+}
+
+fn start_flow_export(wiring: &mut Wiring<'_>) -> Result<()> {
+    let export = wiring.options.settings.flow_export();
+    if !export.is_on() {
+        return Ok(());
+    }
+    let inspect = wiring.node.inspect()?;
+
+    wiring.spawn(move |stop| export.clone().run(inspect.clone(), stop));
+    Ok(())
+}
+
+fn start_dns(wiring: &mut Wiring<'_>) -> Result<()> {
+    if wiring.options.dns_addresses().is_empty() {
+        return Ok(());
+    }
+    let network = wiring.node.network()?;
+    let replica = wiring.watches()?.replica.clone();
+    let quarantine = Quarantine::new(&wiring.reporter);
+    let dns = dns::DnsLoop::new(wiring.options, network, replica, quarantine)?;
+
+    wiring.spawn(move |stop| stop.run_until_cancelled_owned(dns.clone().run()));
+    Ok(())
+}
+
+/// Fills the replica from the API server, in a cluster that has no network stream (ADR 351).
+fn start_watches(wiring: &mut Wiring<'_>) -> Result<()> {
+    let client = wiring.client.clone();
+    let replica = wiring.watches()?.replica.clone();
+    let cluster_cidrs = wiring.options.standalone.cluster_cidr.clone();
+
+    wiring.spawn(move |stop| {
+        let client = client.clone();
+        let replica = replica.clone();
+        let cluster_cidrs = cluster_cidrs.clone();
+        stop.run_until_cancelled_owned(async move {
+            skep_netstream::follow_watches(&client, &replica, &cluster_cidrs).await
+        })
+    });
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(mode: Mode) -> Vec<&'static str> {
+        loops_of(mode).map(|row| row.name).collect()
     }
 
-    fn start_policy(&mut self, reporter: &Reporter) -> Result<()> {
-        let Self {
-            node,
-            watches,
-            tasks,
-            ..
-        } = self;
-        let tables = node
-            .policy_tables
-            .clone()
-            .context("the datapath is not open")?;
-        let timing = Arc::clone(&node.policy_timing);
-        let quarantine = Quarantine::new(reporter);
-        if let Some(stream) = watches.stream.clone() {
-            tables.set_directory(PodDirectory::new(stream));
-        }
-        let policies = watches.replica.reader(&[
-            Kind::Namespace,
-            Kind::Pod,
-            Kind::Policy,
-            Kind::ClusterPolicy,
-        ]);
-        tasks.spawn("network-policy", move |stop| {
-            let inputs = policy::follow(&quarantine, policies.items());
-            on_own_thread(policy::run(
-                inputs,
-                Arc::clone(&tables),
-                Arc::clone(&timing),
-                quarantine.clone(),
-                stop,
-            ))
-        });
-        Ok(())
+    /// The chart's role for a service proxy grants only what these loops need.
+    #[test]
+    fn a_service_proxy_runs_only_the_loops_for_services() {
+        let expected = "conntrack stale-sockets outliers interfaces takeover lifecycle health \
+                        services traffic";
+        assert_eq!(names(ServiceProxy).join(" "), expected);
+        assert_eq!(names(Observe).join(" "), expected);
+    }
+
+    #[test]
+    fn the_addon_is_a_node_with_watches_and_without_dns() {
+        let mut expected = names(Mode::Node);
+        expected.retain(|name| *name != "dns");
+        expected.push("watches");
+        assert_eq!(names(Network), expected);
     }
 }

@@ -1,59 +1,70 @@
-//! Opens and closes the network of a full node.
+//! Opens and closes the parts of a node's network, in every mode.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
-use skep_bpf::{Datapath, Sizes};
-use skep_cni::{Network, OVERLAY, WireGuard};
-use skep_netmodel::{Encryption, Failsafe, dns_server_pod};
-use skep_observe::{InspectService, Timing};
+use anyhow::{Context as _, Result, ensure};
+use skep_bpf::{Datapath, Phase};
+use skep_cni::{Network, WireGuard};
+use skep_netmodel::{Failsafe, dns_server_pod};
+use skep_observe::{InspectService, Timing, Verify};
 
 use crate::bgp::Peers;
 use crate::endpoints::PodEndpoints;
 use crate::interfaces::Interfaces;
+use crate::options::Options;
 use crate::policy::PolicyTables;
 use crate::proxy_health::ProxyHealth;
 use crate::services::ServiceTables;
 use crate::socket::{Socket, socket_path};
 use crate::stale::PodNamespaces;
 use crate::traffic::Accounting;
-use crate::{Options, dns, metrics, routing, sizes};
+use crate::{dns, metrics, routing, sizes};
 
 const DATAPATH_TIMEOUT: Duration = Duration::from_secs(5);
 const DATAPATH_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The network of a full node: the datapath, the pod network and the node's socket.
+/// The parts of a node's network that outlive the restart of a loop. A part is `None` before it is
+/// opened, and in the modes that lack it.
 pub struct NodeNetwork {
     pub(crate) options: Options,
     pub(crate) programming: Arc<Timing>,
     pub(crate) policy_timing: Arc<Timing>,
     pub(crate) health: Arc<ProxyHealth>,
     pub(crate) peers: Arc<Peers>,
-    pub(crate) datapath: Option<Arc<Datapath>>,
-    pub(crate) interfaces: Option<Arc<Interfaces>>,
-    pub(crate) tables: Option<Arc<ServiceTables>>,
-    pub(crate) policy_tables: Option<Arc<PolicyTables>>,
-    pub(crate) network: Option<Arc<Network>>,
+    datapath: Option<Arc<Datapath>>,
+    interfaces: Option<Arc<Interfaces>>,
+    tables: Option<Arc<ServiceTables>>,
+    policy_tables: Option<Arc<PolicyTables>>,
+    network: Option<Arc<Network>>,
     pub(crate) wireguard: Option<Arc<WireGuard>>,
-    pub(crate) inspect: Option<InspectService>,
+    inspect: Option<InspectService>,
     pub(crate) accounting: Option<Accounting>,
     socket: Option<Socket>,
     /// Keeps queries from being refused while their interface has no DNS server.
     dns_fallback: Option<OwnedFd>,
 }
 
+/// A part is used before it is opened, or in a mode that lacks it.
+#[derive(Debug, thiserror::Error)]
+#[error("the {0} is not open")]
+pub(crate) struct NotOpen(&'static str);
+
 impl NodeNetwork {
     /// A network that is not open yet.
     #[must_use]
     pub fn new(options: Options) -> Self {
+        // kube-proxy keeps its health check ports until Skep has taken over.
+        let health = Arc::<ProxyHealth>::default();
+        health.yield_ports(options.handover().is_some());
+
         Self {
             options,
             programming: Arc::default(),
             policy_timing: Arc::default(),
-            health: Arc::default(),
+            health,
             peers: Arc::default(),
             datapath: None,
             interfaces: None,
@@ -68,8 +79,8 @@ impl NodeNetwork {
         }
     }
 
-    /// Opens all parts, or adopts those of an earlier daemon. Sockets are translated below the
-    /// cgroup2 directory `cgroup`. The pods are below `pods_cgroup`.
+    /// Opens the parts of the mode, or adopts those of an earlier daemon. Sockets are translated
+    /// below the cgroup2 directory `cgroup`. The pods are below `pods_cgroup`.
     ///
     /// # Errors
     /// A part does not start. [`NodeNetwork::tear_down`] then removes those that did.
@@ -79,112 +90,190 @@ impl NodeNetwork {
         cgroup: &Path,
         pods_cgroup: &Path,
     ) -> Result<InspectService> {
-        self.wireguard = routing::ensure_tunnel_devices(&self.options)
-            .await?
-            .map(Arc::new);
-        let sizes = sizes::map_sizes(client, &self.options.pin_dir()).await;
-        let datapath = Arc::new(self.open_datapath(cgroup, pods_cgroup, sizes)?);
-        self.datapath = Some(Arc::clone(&datapath));
-        let uplinks = Interfaces::open(
-            &datapath,
-            &self.options.interfaces,
-            &self.options.node_ips,
-            &self.options.pod_cidrs,
-        )
-        .await?;
-        let uplinks = Arc::new(uplinks);
-        self.interfaces = Some(Arc::clone(&uplinks));
-        let tables = Arc::new(ServiceTables::new(Arc::clone(&datapath)));
-        metrics::register(
-            self.options.pin_dir(),
-            Arc::downgrade(&tables),
-            self.options.pod_cidrs.clone(),
-        );
-        self.peers.register_metrics();
-        self.tables = Some(Arc::clone(&tables));
-        let server = dns_server_pod(&self.options.dns_addresses);
-        let failsafe = Failsafe {
-            tcp: self.options.failsafe_ports.clone(),
-            tunnel: self.options.tunnel_port,
+        let mode = self.options.mode;
+        // The loader attaches programs to the tunnel device, so the devices come first.
+        if mode.has_pod_network() {
+            let wireguard = routing::ensure_tunnel_devices(&self.options).await?;
+            self.wireguard = wireguard.map(Arc::new);
+        }
+        self.open_datapath(client, cgroup, pods_cgroup).await?;
+        self.open_services().await?;
+
+        // Policy comes before the pod network, which isolates each pod as it attaches it.
+        if mode.has_policy() {
+            self.open_policy()?;
+        }
+        let endpoints = if mode.has_pod_network() {
+            Some(self.open_pod_network().await?)
+        } else {
+            None
         };
-        let policy_tables = Arc::new(PolicyTables::open(Arc::clone(&datapath), server, failsafe)?);
-        self.policy_tables = Some(Arc::clone(&policy_tables));
-        let translation = self.options.service_translation;
-        let interfaces = Arc::new(PodEndpoints::new(
-            Arc::clone(&datapath),
-            Arc::clone(&policy_tables),
-            translation,
-        ));
-        let network = skep_cni::Options {
-            pod_cidrs: self.options.pod_cidrs.clone(),
-            node_ips: self.options.node_ips.clone(),
-            interface: self.options.interfaces.first().cloned(),
-            lease_file: self.options.state_dir.join("cni/leases.json"),
-            mtu: None,
-            mtu_overhead: self.options.overhead(),
-            netkit: self.options.netkit,
-            netns: None,
-        };
-        let network = Arc::new(Network::open(network, Arc::clone(&interfaces) as Arc<_>).await?);
-        interfaces.retain(&network.attachments().await)?;
-        self.network = Some(Arc::clone(&network));
-        self.dns_fallback = dns::reserve(&self.options).await?;
-        let pods = PodNamespaces::Own(network.subscribe());
-        let names = Arc::downgrade(&policy_tables);
-        self.accounting = self
-            .options
-            .traffic_accounting
-            .then(|| Accounting::new(&self.options.name, &datapath, pods, names));
-        let inspect = InspectService::new(
-            &self.options.name,
-            &datapath,
-            Some(&network),
-            [
-                Arc::clone(&self.programming),
-                Arc::clone(&self.policy_timing),
-            ],
-            &[tables, interfaces, policy_tables, uplinks],
-        )
-        .with_dns(dns::server_dir(&self.options))
-        .with_traffic(self.accounting.as_ref().map(|it| Arc::clone(&it.traffic)))
-        .with_bgp(Arc::clone(&self.peers) as _)
-        .with_wireguard(self.wireguard.clone());
+        self.tables()?.pods.get_or_init(|| self.pod_namespaces());
+        self.open_accounting()?;
+
+        // The socket comes last: once it listens, the runtime may add pods.
+        let inspect = self.inspect_service(endpoints)?;
         self.inspect = Some(inspect.clone());
-        self.socket = Some(Socket::serve(
-            &socket_path(&self.options.state_dir),
-            Some(network),
-            inspect.clone(),
-        )?);
+        let path = socket_path(&self.options.state_dir);
+        self.socket = Some(Socket::serve(&path, self.network.clone(), inspect.clone())?);
         Ok(inspect)
     }
 
-    fn open_datapath(&self, cgroup: &Path, pods_cgroup: &Path, sizes: Sizes) -> Result<Datapath> {
-        let mut options = skep_bpf::Options::new(self.options.pin_dir(), cgroup);
-        pods_cgroup.clone_into(&mut options.pods_cgroup);
-        options.overlay = self.options.has_tunnel().then(|| OVERLAY.to_owned());
-        options.has_mixed_routing =
-            self.options.has_tunnel() && !self.options.routes_all_through_tunnel();
-        options.requires_encryption = self.options.encryption == Encryption::Required;
-        options.masquerade = self.options.masquerade;
-        options.tunnel_port = self.options.tunnel_port;
-        options.xdp = self.options.xdp;
-        options.traffic_accounting = self.options.traffic_accounting;
-        options.timeouts = self.options.conntrack_timeouts;
-        options.sizes = sizes;
-        options.sizes.connections = self
-            .options
-            .conntrack_max
-            .unwrap_or(options.sizes.connections);
-        options.sizes.by_name = self.options.map_sizes;
-        options.nat_ports = self.options.snat_ports.clone().unwrap_or(options.nat_ports);
-        options.node_ports = self
-            .options
-            .node_ports
-            .clone()
-            .unwrap_or(options.node_ports);
-        options.addresses.clone_from(&self.options.node_ips);
+    async fn open_datapath(
+        &mut self,
+        client: &kube::Client,
+        cgroup: &Path,
+        pods_cgroup: &Path,
+    ) -> Result<()> {
+        let sizes = sizes::map_sizes(client, &self.options.pin_dir()).await;
+        let options = self.options.datapath(cgroup, pods_cgroup, sizes);
         // The verifier takes seconds, and a machine with one CPU has no other worker.
-        tokio::task::block_in_place(|| Datapath::open(&options)).context("start the datapath")
+        let datapath = tokio::task::block_in_place(|| Datapath::open(&options))
+            .context("start the datapath")?;
+        let phase = datapath.phase();
+        self.datapath = Some(Arc::new(datapath));
+
+        // Without a handover, no loop would ever move a service proxy on to serving.
+        let must_serve = !self.options.mode.has_pod_network() && self.options.handover().is_none();
+        ensure!(
+            !must_serve || phase == Phase::Serving,
+            "an earlier daemon left this node to kube-proxy: pass --takeover"
+        );
+        Ok(())
+    }
+
+    async fn open_services(&mut self) -> Result<()> {
+        let options = &self.options;
+        let datapath = self.datapath()?;
+        let interfaces = Interfaces::open(
+            &datapath,
+            &options.interfaces,
+            &options.node_ips,
+            &options.pod_cidrs,
+        )
+        .await?;
+        self.interfaces = Some(Arc::new(interfaces));
+
+        let tables = Arc::new(if options.mode.has_pod_network() {
+            ServiceTables::new(datapath)
+        } else {
+            ServiceTables::beside(datapath)
+        });
+        metrics::register(
+            options.pin_dir(),
+            Arc::downgrade(&tables),
+            options.pod_cidrs.clone(),
+        );
+        self.tables = Some(tables);
+        Ok(())
+    }
+
+    fn open_policy(&mut self) -> Result<()> {
+        let dns_server = dns_server_pod(self.options.dns_addresses());
+        let failsafe = Failsafe {
+            tcp: self.options.settings.failsafe_ports.clone(),
+            tunnel: self.options.settings.tunnel_port,
+        };
+        let tables = PolicyTables::open(self.datapath()?, dns_server, failsafe)?;
+        self.policy_tables = Some(Arc::new(tables));
+        Ok(())
+    }
+
+    async fn open_pod_network(&mut self) -> Result<Arc<PodEndpoints>> {
+        self.peers.register_metrics();
+        let endpoints = Arc::new(PodEndpoints::new(
+            self.datapath()?,
+            self.policy_tables()?,
+            self.options.settings.service_translation,
+        ));
+        let network =
+            Network::open(self.options.pod_network(), Arc::clone(&endpoints) as Arc<_>).await?;
+        // Pods may have ended while no daemon ran.
+        endpoints.retain(&network.attachments().await)?;
+        self.network = Some(Arc::new(network));
+
+        self.dns_fallback = dns::reserve(&self.options).await?;
+        Ok(endpoints)
+    }
+
+    fn open_accounting(&mut self) -> Result<()> {
+        if self.options.settings.no_traffic_accounting {
+            return Ok(());
+        }
+        // Only the policy tables know the pods of other nodes by name.
+        let names = self
+            .policy_tables
+            .as_ref()
+            .map_or_else(Weak::new, Arc::downgrade);
+        let pods = self.pod_namespaces();
+        self.accounting = Some(Accounting::new(
+            &self.options.name,
+            &self.datapath()?,
+            pods,
+            names,
+        ));
+        Ok(())
+    }
+
+    /// The server behind `skep net`, with the parts that are open.
+    fn inspect_service(&self, endpoints: Option<Arc<PodEndpoints>>) -> Result<InspectService> {
+        let mut verifiers: Vec<Arc<dyn Verify>> = vec![self.tables()?];
+        verifiers.extend(endpoints.map(|endpoints| endpoints as _));
+        verifiers.extend(self.policy_tables.clone().map(|tables| tables as _));
+        verifiers.push(self.interfaces()?);
+
+        let timings = [
+            Arc::clone(&self.programming),
+            Arc::clone(&self.policy_timing),
+        ];
+        let traffic = self.accounting.as_ref().map(|it| Arc::clone(&it.traffic));
+        let mut inspect = InspectService::new(
+            &self.options.name,
+            &self.datapath()?,
+            self.network.as_ref(),
+            timings,
+            &verifiers,
+        )
+        .with_dns(dns::server_dir(&self.options))
+        .with_traffic(traffic)
+        .with_wireguard(self.wireguard.clone());
+        if self.options.mode.has_pod_network() {
+            inspect = inspect.with_bgp(Arc::clone(&self.peers) as _);
+        }
+        Ok(inspect)
+    }
+
+    pub(crate) fn datapath(&self) -> Result<Arc<Datapath>, NotOpen> {
+        self.datapath.clone().ok_or(NotOpen("datapath"))
+    }
+
+    pub(crate) fn interfaces(&self) -> Result<Arc<Interfaces>, NotOpen> {
+        self.interfaces.clone().ok_or(NotOpen("interface watcher"))
+    }
+
+    pub(crate) fn tables(&self) -> Result<Arc<ServiceTables>, NotOpen> {
+        self.tables.clone().ok_or(NotOpen("service table"))
+    }
+
+    pub(crate) fn policy_tables(&self) -> Result<Arc<PolicyTables>, NotOpen> {
+        self.policy_tables.clone().ok_or(NotOpen("policy table"))
+    }
+
+    pub(crate) fn network(&self) -> Result<Arc<Network>, NotOpen> {
+        self.network.clone().ok_or(NotOpen("pod network"))
+    }
+
+    pub(crate) fn inspect(&self) -> Result<InspectService, NotOpen> {
+        self.inspect.clone().ok_or(NotOpen("inspect service"))
+    }
+
+    /// The pods' network namespaces. Those of another CNI plugin's pods are found in the runtime's
+    /// directory.
+    pub(crate) fn pod_namespaces(&self) -> PodNamespaces {
+        match &self.network {
+            Some(network) => PodNamespaces::Own(network.subscribe()),
+            None => PodNamespaces::In(self.options.standalone.netns_dir.clone()),
+        }
     }
 
     /// Closes the node's sockets. The DNS server and everything in the kernel stay.
@@ -207,10 +296,14 @@ impl NodeNetwork {
             );
             report(routing::remove_routes(&network).await);
             report(skep_bpf::remove_wait_device().map_err(Into::into));
-            report(dns::remove_addresses(&self.options.dns_addresses).await);
+            report(dns::remove_addresses(self.options.dns_addresses()).await);
         }
         self.release().await;
-        (self.tables, self.policy_tables, self.interfaces) = (None, None, None);
+
+        // These hold the datapath, which must be closed before it can be detached.
+        self.tables = None;
+        self.policy_tables = None;
+        self.interfaces = None;
         if let Some(datapath) = self.datapath.take() {
             report(detach(datapath, &self.options.pin_dir()).await);
         }
@@ -221,7 +314,7 @@ impl NodeNetwork {
 ///
 /// # Errors
 /// The datapath is still in use, or a pinned object cannot be removed.
-pub(crate) async fn detach(datapath: Arc<Datapath>, pin_dir: &Path) -> Result<()> {
+async fn detach(datapath: Arc<Datapath>, pin_dir: &Path) -> Result<()> {
     drop(datapath);
     let began = Instant::now();
     loop {

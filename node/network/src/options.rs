@@ -1,136 +1,162 @@
-//! The options of a node's network.
+//! The options of a node's network: its mode, the node's identity, and the flags.
 
 use std::collections::BTreeMap;
-use std::net::{AddrParseError, IpAddr, SocketAddr};
-use std::ops::RangeInclusive;
-use std::path::PathBuf;
-use std::str::FromStr;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
 use ipnet::IpNet;
-use skep_bpf::{MapSizes, Timeouts, Xdp};
-use skep_cni::{OVERHEAD_V4, OVERHEAD_V6, WIREGUARD_OVERHEAD_V4, WIREGUARD_OVERHEAD_V6};
-use skep_dns::{Name, Stub};
-use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation};
-use skep_observe::FlowExport;
+use skep_bpf::{Sizes, Xdp};
+use skep_cni::{OVERHEAD_V4, OVERHEAD_V6, OVERLAY, WIREGUARD_OVERHEAD_V4, WIREGUARD_OVERHEAD_V6};
+use skep_netmodel::{Encryption, RoutingMode};
 
-use crate::interfaces;
+use crate::mode::Mode;
+use crate::settings::{
+    DnsSettings, Handover, NetworkSettings, ParseError, StandaloneSettings, parse_domain,
+};
 
-/// The options of a node's network. They do not change while it runs.
-#[derive(Debug, Clone)]
+/// The longest name of a Node object.
+const NODE_NAME_LEN_MAX: usize = 253;
+/// The longest name that the kernel accepts for an interface.
+const INTERFACE_NAME_LEN_MAX: usize = 15;
+
+/// The options of a node's network, in any mode. They do not change while it runs.
+#[derive(Debug, Clone, Default)]
 pub struct Options {
+    /// Which parts and loops run.
+    pub mode: Mode,
     /// The name of the Node object.
     pub name: String,
-    /// The directory for `run/`, `cni/` and `bgp/`.
+    /// The directory for `run/`, `cni/`, `dns/` and `bgp/`.
     pub state_dir: PathBuf,
     /// The labels with which the Node registers.
     pub labels: BTreeMap<String, String>,
     /// The node's own addresses, the primary one first.
     pub node_ips: Vec<IpAddr>,
-    /// The external interfaces. The first one leads to the other nodes.
+    /// The external interfaces. The first one leads to the other nodes. Missing interfaces are
+    /// added when they appear.
     pub interfaces: Vec<String>,
-    /// The ranges of this node's pod addresses.
+    /// The ranges of this node's pod addresses. Empty if another CNI plugin assigns them.
     pub pod_cidrs: Vec<IpNet>,
     /// The ranges of Services' cluster IPs.
     pub service_cidrs: Vec<IpNet>,
-    /// The addresses at which the node answers DNS queries. If empty, it runs no DNS server.
-    pub dns_addresses: Vec<IpAddr>,
-    /// The cluster's DNS domain.
-    pub cluster_domain: String,
-    /// The file with the DNS servers for names outside the cluster.
-    pub resolv_conf: PathBuf,
-    /// Domains outside the cluster that have DNS servers of their own.
-    pub stub_domains: Vec<StubDomain>,
-    /// Minimum time for which a policy with domain names allows a resolved address.
-    pub fqdn_ttl_min_s: u32,
-    /// How packets reach the pods of other nodes.
-    pub routing: RoutingMode,
-    /// The UDP port of the tunnel.
-    pub tunnel_port: u16,
-    /// How they are encrypted.
-    pub encryption: Encryption,
-    /// TCP ports that no NodeNetworkPolicy closes, besides the defaults.
-    pub failsafe_ports: Vec<u16>,
-    /// Where flows are exported.
-    pub flow_export: FlowExport,
-    /// How packets from outside reach backends on other hosts.
-    pub xdp: Xdp,
-    /// Size of the connection table; `None` to choose it by the machine's memory.
-    pub conntrack_max: Option<u32>,
-    /// Whether the bytes of connections are counted.
-    pub traffic_accounting: bool,
-    /// Idle timeouts of tracked connections.
-    pub conntrack_timeouts: Timeouts,
-    /// Sizes of new maps.
-    pub map_sizes: MapSizes,
-    /// SNAT source ports; `None` for the default.
-    pub snat_ports: Option<RangeInclusive<u16>>,
-    /// The API server's range of node ports; `None` for the default.
-    pub node_ports: Option<RangeInclusive<u16>>,
-    /// Where connections to Services are translated, for pods that do not choose.
-    pub service_translation: ServiceTranslation,
-    /// Whether pods get netkit interfaces, if the kernel has them.
-    pub netkit: bool,
-    /// Whether packets from pods leave the cluster with the node's address as their source.
-    pub masquerade: bool,
-    /// Prefixes to which packets are not masqueraded.
-    pub masquerade_except: Vec<IpNet>,
-    /// Whether announced addresses are withdrawn when the loops stop.
+    /// Whether the network stops with the daemon. Otherwise the next daemon adopts it.
     pub teardown: bool,
+    /// The datapath, routing and flow export flags.
+    pub settings: NetworkSettings,
+    /// The DNS flags.
+    pub dns: DnsSettings,
+    /// The flags of `skep node --only`.
+    pub standalone: StandaloneSettings,
+}
+
+/// An invalid option. Each message starts with the option's name.
+#[derive(Debug, thiserror::Error)]
+pub enum OptionsError {
+    /// The node's name is not a DNS subdomain.
+    #[error(
+        "name: {0:?} is not a DNS subdomain: up to {NODE_NAME_LEN_MAX} of a-z, 0-9, '-' and '.', \
+         with a letter or digit first and last"
+    )]
+    NodeName(String),
+    /// The state directory is a relative path.
+    #[error("state_dir: {0:?} is not an absolute path")]
+    RelativeStateDir(PathBuf),
+    /// The node has no address.
+    #[error("node_ips: at least one address is required")]
+    NoAddress,
+    /// The node has two addresses of one family.
+    #[error("node_ips: at most one of each address family is allowed")]
+    DuplicateFamily,
+    /// The name cannot be that of an external interface.
+    #[error("interfaces: {0:?} is not a valid external interface name")]
+    InterfaceName(String),
+    /// There is a tunnel, but no interface to carry it.
+    #[error("interfaces: a tunnel requires an egress interface")]
+    TunnelWithoutInterface,
+    /// XDP forwarding would bypass WireGuard.
+    #[error("xdp: native would forward packets without encryption: use auto or off")]
+    XdpWithEncryption,
+    /// The cluster's domain is not a DNS name.
+    #[error("cluster_domain: {0}")]
+    ClusterDomain(ParseError),
 }
 
 impl Options {
-    /// Checks the names of the interfaces and the cluster's domain.
+    /// Checks that the options fit together.
     ///
     /// # Errors
-    /// The first invalid option, by name.
-    pub fn validate(&self) -> Result<()> {
-        interfaces::validate(&self.interfaces)?;
-        ensure!(
-            !self.has_tunnel() || !self.interfaces.is_empty(),
-            "interfaces: a tunnel requires an egress interface"
-        );
-        ensure!(
-            self.encryption == Encryption::None || self.xdp != Xdp::Native,
-            "xdp: native would forward packets without encryption: use auto or off"
-        );
-        parse_domain(&self.cluster_domain)
-            .map(drop)
-            .map_err(|error| anyhow!("cluster_domain: {error}"))
+    /// The first invalid option.
+    pub fn validate(&self) -> Result<(), OptionsError> {
+        validate_node_name(&self.name)?;
+        if !self.state_dir.is_absolute() {
+            return Err(OptionsError::RelativeStateDir(self.state_dir.clone()));
+        }
+        match self.node_ips[..] {
+            [] => return Err(OptionsError::NoAddress),
+            [_] => {}
+            [first, second] if first.is_ipv4() != second.is_ipv4() => {}
+            _ => return Err(OptionsError::DuplicateFamily),
+        }
+        for name in &self.interfaces {
+            validate_interface_name(name)?;
+        }
+
+        // A service proxy ignores the flags below, so they cannot keep it from starting.
+        if !self.mode.has_pod_network() {
+            return Ok(());
+        }
+        if self.has_tunnel() && self.interfaces.is_empty() {
+            return Err(OptionsError::TunnelWithoutInterface);
+        }
+        if self.is_encrypted() && self.settings.xdp == Xdp::Native {
+            return Err(OptionsError::XdpWithEncryption);
+        }
+        parse_domain(&self.dns.cluster_domain).map_err(OptionsError::ClusterDomain)?;
+        Ok(())
     }
 
-    /// Whether the node has a tunnel device. WireGuard carries the tunnel's packets.
+    /// Whether the node has a tunnel device. Encryption needs one too, because WireGuard carries
+    /// the tunnel's packets (ADR 324).
     #[must_use]
     pub fn has_tunnel(&self) -> bool {
-        self.routing == RoutingMode::Vxlan || self.encryption != Encryption::None
+        let is_wanted = self.settings.routing == RoutingMode::Vxlan || self.is_encrypted();
+        self.mode.has_pod_network() && is_wanted
     }
 
     /// The bytes that the tunnel and encryption add to a pod's packet.
     #[must_use]
     pub fn overhead(&self) -> u32 {
+        if !self.has_tunnel() {
+            return 0;
+        }
         let tunnel = if self.is_over_ipv6() {
             OVERHEAD_V6
         } else {
             OVERHEAD_V4
         };
-        if self.has_tunnel() {
-            tunnel.saturating_add(self.wireguard_overhead())
-        } else {
-            0
-        }
+        tunnel.saturating_add(self.wireguard_overhead())
     }
 
     pub(crate) fn wireguard_overhead(&self) -> u32 {
-        match self.encryption {
+        match self.settings.encryption {
             Encryption::None => 0,
             _ if self.is_over_ipv6() => WIREGUARD_OVERHEAD_V6,
             _ => WIREGUARD_OVERHEAD_V4,
         }
     }
 
-    /// Otherwise only nodes with which WireGuard works are reached through the tunnel.
+    /// Whether WireGuard is on, in the strict or the permissive mode.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.settings.encryption != Encryption::None
+    }
+
+    pub(crate) fn requires_encryption(&self) -> bool {
+        self.settings.encryption == Encryption::Required
+    }
+
+    /// Whether every node is reached through the tunnel. Otherwise only WireGuard peers are.
     pub(crate) fn routes_all_through_tunnel(&self) -> bool {
-        self.routing == RoutingMode::Vxlan || self.encryption == Encryption::Required
+        self.settings.routing == RoutingMode::Vxlan || self.requires_encryption()
     }
 
     /// Outer headers have the family of the node's first address.
@@ -138,65 +164,187 @@ impl Options {
         self.node_ips.first().is_some_and(IpAddr::is_ipv6)
     }
 
+    /// The addresses of the node's DNS server. Empty if it runs none.
+    pub(crate) fn dns_addresses(&self) -> &[IpAddr] {
+        // Under another kubelet, the cluster's own DNS server stays in effect.
+        if self.mode == Mode::Node && self.dns.serve_dns {
+            &self.dns.cluster_dns
+        } else {
+            &[]
+        }
+    }
+
+    /// How the node takes turns with kube-proxy, if it does.
+    pub(crate) fn handover(&self) -> Option<Handover> {
+        self.standalone.handover(self.mode)
+    }
+
     /// The node's directory in bpffs.
     pub(crate) fn pin_dir(&self) -> PathBuf {
         skep_bpf::pin_dir(&self.name)
     }
-}
 
-/// A domain outside the cluster with its DNS servers: `corp.example=192.0.2.1,192.0.2.2:5353`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StubDomain(pub(crate) Stub);
+    /// The loader's options. `sizes` is the estimate for this cluster, which flags override.
+    pub(crate) fn datapath(
+        &self,
+        cgroup: &Path,
+        pods_cgroup: &Path,
+        sizes: Sizes,
+    ) -> skep_bpf::Options {
+        let settings = &self.settings;
+        let mut options = skep_bpf::Options::new(self.pin_dir(), cgroup);
+        pods_cgroup.clone_into(&mut options.pods_cgroup);
+        options.addresses.clone_from(&self.node_ips);
+        options.starts_detached = self.handover().is_some();
 
-impl FromStr for StubDomain {
-    type Err = anyhow::Error;
+        options.xdp = settings.xdp;
+        options.traffic_accounting = !settings.no_traffic_accounting;
+        options.timeouts = settings.conntrack_timeouts.unwrap_or_default();
+        options.sizes = sizes;
+        options.sizes.by_name = settings.bpf_map_sizes.unwrap_or_default();
+        if let Some(connections) = settings.conntrack_max {
+            options.sizes.connections = connections;
+        }
+        if let Some(ports) = &settings.snat_port_range {
+            options.nat_ports = ports.clone();
+        }
+        if let Some(ports) = &self.standalone.node_port_range {
+            options.node_ports = ports.clone();
+        }
 
-    fn from_str(text: &str) -> Result<Self> {
-        let (domain, servers) = text.split_once('=').context("expected DOMAIN=ADDRESS,…")?;
-        let address = |text: &str| {
-            text.parse()
-                .or_else(|_| Ok((text.parse::<IpAddr>()?, skep_dns::PORT).into()))
-        };
-        let servers: Result<Vec<SocketAddr>, AddrParseError> =
-            servers.split(',').map(address).collect();
-        let servers = servers.with_context(|| format!("DNS servers of {domain}"))?;
-        Ok(Self(Stub {
-            domain: parse_domain(domain)?,
-            servers,
-        }))
+        if self.mode.has_pod_network() {
+            options.masquerade = true;
+            options.overlay = self.has_tunnel().then(|| OVERLAY.to_owned());
+            options.tunnel_port = settings.tunnel_port;
+            options.has_mixed_routing = self.has_tunnel() && !self.routes_all_through_tunnel();
+            options.requires_encryption = self.requires_encryption();
+        } else {
+            options.foreign_pods = true;
+        }
+        options
+    }
+
+    /// The options of the pods' addresses and interfaces.
+    pub(crate) fn pod_network(&self) -> skep_cni::Options {
+        skep_cni::Options {
+            pod_cidrs: self.pod_cidrs.clone(),
+            node_ips: self.node_ips.clone(),
+            interface: self.interfaces.first().cloned(),
+            lease_file: self.state_dir.join("cni/leases.json"),
+            mtu: None,
+            mtu_overhead: self.overhead(),
+            netkit: self.settings.netkit,
+            netns: None,
+        }
     }
 }
 
-pub(crate) fn parse_domain(text: &str) -> Result<Name> {
-    let name = Name::from_ascii(text)
-        .ok()
-        .filter(|name| name.iter().len() > 0);
-    let mut name = name.with_context(|| format!("{text:?} is not a domain"))?;
-    name.set_fqdn(true);
-    Ok(name)
+/// Checks that a node's name is safe as a part of a path.
+///
+/// # Errors
+/// The name is not a DNS subdomain.
+pub fn validate_node_name(name: &str) -> Result<(), OptionsError> {
+    let is_allowed = |byte: u8| {
+        byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.')
+    };
+    let is_valid = (1..=NODE_NAME_LEN_MAX).contains(&name.len())
+        && name.bytes().all(is_allowed)
+        && !name.starts_with(['-', '.'])
+        && !name.ends_with(['-', '.']);
+    if !is_valid {
+        return Err(OptionsError::NodeName(name.to_owned()));
+    }
+    Ok(())
+}
+
+/// Follows the kernel's `dev_valid_name`, and also refuses the loopback interface.
+fn validate_interface_name(name: &str) -> Result<(), OptionsError> {
+    let is_valid = (1..=INTERFACE_NAME_LEN_MAX).contains(&name.len())
+        && !matches!(name, "." | ".." | "lo")
+        && !name.contains(|c: char| c == '/' || c == ':' || c.is_whitespace());
+    if !is_valid {
+        return Err(OptionsError::InterfaceName(name.to_owned()));
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn stub_domains_have_servers() {
-        let StubDomain(stub) = "corp.example=192.0.2.1:8600,2001:db8::1".parse().unwrap();
-        assert_eq!(stub.domain.to_string(), "corp.example.");
-        assert_eq!(
-            stub.servers,
-            ["192.0.2.1:8600", "[2001:db8::1]:53"].map(|text| text.parse().unwrap())
-        );
-        for (bad, expected) in [
-            ("corp.example", "expected DOMAIN=ADDRESS"),
-            ("corp.example=", "DNS servers of"),
-            ("=192.0.2.1", "is not a domain"),
-            ("a..b=192.0.2.1", "is not a domain"),
-            ("corp.example=ns1", "DNS servers of"),
-        ] {
-            let error = bad.parse::<StubDomain>().map(drop).unwrap_err().to_string();
-            assert!(error.contains(expected), "{error}");
+    fn valid(mode: Mode) -> Options {
+        Options {
+            mode,
+            name: "ip-192-0-2-1.example".to_owned(),
+            state_dir: PathBuf::from("/var/lib/skep/x"),
+            node_ips: vec!["192.0.2.1".parse().unwrap()],
+            interfaces: vec!["eth0".to_owned()],
+            ..Options::default()
         }
+    }
+
+    #[test]
+    fn each_bad_option_is_named_in_every_mode() {
+        type Change = fn(&mut Options);
+        let cases: [(Change, &str); 7] = [
+            (|it| it.name = "../x".to_owned(), "name"),
+            (|it| it.name = "..".to_owned(), "name"),
+            (|it| it.name.clear(), "name"),
+            (|it| it.state_dir = "x".into(), "state_dir"),
+            (|it| it.node_ips.clear(), "node_ips"),
+            (|it| it.node_ips.push([192, 0, 2, 2].into()), "node_ips"),
+            (|it| it.interfaces.push(String::new()), "interfaces"),
+        ];
+        for mode in [Mode::Node, Mode::Network, Mode::ServiceProxy, Mode::Observe] {
+            valid(mode).validate().unwrap();
+            assert!(valid(mode).pin_dir().ends_with("ip-192-0-2-1_example"));
+            for (change, field) in cases {
+                let mut options = valid(mode);
+                change(&mut options);
+                let error = options.validate().unwrap_err().to_string();
+                assert!(error.starts_with(&format!("{field}: ")), "{error}");
+            }
+        }
+    }
+
+    #[test]
+    fn invalid_interface_names_are_refused() {
+        for good in ["eth1", "bond0.100", "enp0s31f6"] {
+            assert!(validate_interface_name(good).is_ok(), "{good}");
+        }
+        for bad in ["", "lo", "..", "a/b", "eth0 eth1", "sixteen-letters-"] {
+            assert!(validate_interface_name(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_service_proxy_ignores_the_flags_of_the_pod_network() {
+        let datapath = |mode| {
+            let mut options = valid(mode);
+            options.settings.encryption = Encryption::Required;
+            options.settings.conntrack_max = Some(64);
+            options.datapath(Path::new("/"), Path::new("/"), Sizes::default())
+        };
+
+        let own = datapath(Mode::Network);
+        assert!(own.overlay.is_some() && own.requires_encryption && own.masquerade);
+        assert!(!own.foreign_pods && !own.starts_detached);
+
+        let proxy = datapath(Mode::ServiceProxy);
+        assert!(proxy.overlay.is_none() && !proxy.requires_encryption && !proxy.masquerade);
+        assert!(proxy.foreign_pods && !proxy.starts_detached);
+        assert_eq!([own.sizes.connections, proxy.sizes.connections], [64, 64]);
+        assert!(datapath(Mode::Observe).starts_detached);
+    }
+
+    #[test]
+    fn only_a_whole_node_serves_dns() {
+        let serves = |mode| {
+            let mut options = valid(mode);
+            options.dns.cluster_dns.push([10, 96, 0, 10].into());
+            !options.dns_addresses().is_empty()
+        };
+        let modes = [Mode::Node, Mode::Network, Mode::ServiceProxy];
+        assert_eq!(modes.map(serves), [true, false, false]);
     }
 }

@@ -12,13 +12,13 @@ use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
 use skep_bpf::Datapath;
 use skep_cni::{Network, WireGuard, ensure_overlay, remove_overlay, remove_wireguard};
-use skep_netmodel::{Encryption, Hop, Nodes, RouteSpec, plan_mixed_routing};
+use skep_netmodel::{Hop, Nodes, RouteSpec, plan_mixed_routing};
 use skep_netstream::{Item, Mark};
 use tokio_util::sync::CancellationToken;
 
-use crate::Options;
 use crate::encryption::Encryptor;
 use crate::inputs::{Inputs, Listing, Update};
+use crate::options::Options;
 
 /// The interval of checks while WireGuard awaits a handshake, and their number after a change.
 /// Later it is checked once in that many intervals, so a dead node causes little work.
@@ -31,7 +31,7 @@ const IDLE_TICKS: u32 = 30;
 /// A device cannot be created.
 pub(crate) async fn ensure_tunnel_devices(options: &Options) -> Result<Option<WireGuard>> {
     let interface = options.interfaces.first().filter(|_| options.has_tunnel());
-    let wireguard = match interface.filter(|_| options.encryption != Encryption::None) {
+    let wireguard = match interface.filter(|_| options.is_encrypted()) {
         Some(interface) => Some(
             WireGuard::open(None, interface, options.wireguard_overhead())
                 .await
@@ -44,12 +44,17 @@ pub(crate) async fn ensure_tunnel_devices(options: &Options) -> Result<Option<Wi
     };
     match interface {
         Some(interface) => {
-            let ensured =
-                ensure_overlay(None, interface, options.tunnel_port, options.overhead()).await;
+            let ensured = ensure_overlay(
+                None,
+                interface,
+                options.settings.tunnel_port,
+                options.overhead(),
+            )
+            .await;
             ensured.with_context(|| {
                 format!(
                     "create the tunnel device (--tunnel-port {})",
-                    options.tunnel_port
+                    options.settings.tunnel_port
                 )
             })?;
         }
@@ -135,7 +140,7 @@ impl Routing {
                 .map(|()| Input::Tick)
                 .boxed()
         };
-        let ticks = (self.options.encryption != Encryption::None).then(tick);
+        let ticks = (self.options.is_encrypted()).then(tick);
         let mut inputs = Inputs::new(
             [nodes.map(Input::Item).boxed(), losses]
                 .into_iter()
@@ -212,9 +217,9 @@ impl Routing {
             self.nodes.specs(),
             &options.name,
             is_tunneled,
-            &options.masquerade_except,
+            &options.settings.masquerade_except,
         );
-        if options.encryption == Encryption::Required {
+        if options.requires_encryption() {
             // Packets for the pods of an unknown or deleted node must not take the default route.
             let ranges: BTreeSet<_> = self
                 .nodes

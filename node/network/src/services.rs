@@ -15,10 +15,9 @@ use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
 use skep_informer::Events;
-use skep_netmodel::NodeIdentity;
+use skep_netmodel::{NodeIdentity, ZONE};
 use skep_netstream::Item;
 use skep_observe::Timing;
-use skep_supervisor::Tasks;
 use skep_telemetry::{Buckets, Component, Histogram};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -31,8 +30,6 @@ use crate::load_balancers::{Addresses, LoadBalancers};
 use crate::proxy_health::ProxyHealth;
 use crate::quarantine::Quarantine;
 use crate::service_health::HealthPorts;
-use crate::stale::PodNamespaces;
-use crate::{outliers, stale};
 
 /// How long Services are written before new events are read.
 const ROUND: Duration = Duration::from_millis(5);
@@ -63,9 +60,7 @@ static SYNC: LazyLock<Histogram> = LazyLock::new(|| {
 /// The node's zone, from a watch of only this Node.
 pub(crate) fn zones(own: Events<Node>) -> BoxStream<'static, Option<String>> {
     let zone = async |event: Event<Arc<Node>>| match event {
-        Event::Apply(node) | Event::InitApply(node) => {
-            Some(node.labels().get(crate::ZONE).cloned())
-        }
+        Event::Apply(node) | Event::InitApply(node) => Some(node.labels().get(ZONE).cloned()),
         _ => None,
     };
     own.filter_map(zone).boxed()
@@ -79,25 +74,6 @@ pub(crate) struct ServiceLoop {
     pub(crate) health: Arc<ProxyHealth>,
     pub(crate) balancers: watch::Sender<Addresses>,
     pub(crate) quarantine: Quarantine,
-}
-
-/// Adds the tasks that look after the backends in the tables: those that were removed, those that
-/// fail and those that are new.
-pub(crate) fn start_maintenance(
-    tables: &Arc<ServiceTables>,
-    pods: PodNamespaces,
-    tasks: &mut Tasks,
-) {
-    let pods = tables.pods.get_or_init(|| pods).clone();
-    let datapath = Arc::clone(tables.datapath());
-    let gone = tables.backends_removed();
-    let tables = Arc::clone(tables);
-    tasks.spawn("stale-sockets", move |stop| {
-        stale::run(Arc::clone(&datapath), pods.clone(), Arc::clone(&gone), stop)
-    });
-    tasks.spawn("outliers", move |stop| {
-        outliers::run(Arc::clone(&tables), stop)
-    });
 }
 
 impl ServiceLoop {

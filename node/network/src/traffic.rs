@@ -11,12 +11,11 @@ use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
 use skep_bpf::{Datapath, Error, Inspector};
+use skep_netmodel::ZONE;
 use skep_netstream::Replica;
 use skep_observe::{Traffic, TrafficPods, Verify as _};
-use skep_supervisor::Tasks;
 use skep_telemetry::Component;
 
-use crate::ZONE;
 use crate::policy::PolicyTables;
 use crate::stale::PodNamespaces;
 
@@ -67,20 +66,9 @@ impl Accounting {
         }
     }
 
-    /// Without `nodes`, all zones are unknown.
-    pub(crate) fn start(self, nodes: Option<Replica>, tasks: &mut Tasks) {
-        tasks.spawn("traffic", move |stop| {
-            let this = self.clone();
-            let nodes = nodes.clone();
-            async move {
-                let all = futures::future::join3(
-                    this.read(),
-                    this.follow_pods(),
-                    this.follow_zones(nodes),
-                );
-                stop.run_until_cancelled(all).await;
-            }
-        });
+    /// Updates the totals, and never returns. Without `nodes`, all zones are unknown.
+    pub(crate) async fn run(self, nodes: Option<Replica>) {
+        tokio::join!(self.read(), self.follow_pods(), self.follow_zones(nodes));
     }
 
     async fn read(&self) {

@@ -3,7 +3,8 @@
 //!
 //! [`run`] registers the Node and waits for its pod CIDR. Then it starts the cgroup, the network
 //! and containerd, in this order. Then it runs the kubelet and the loops of [`skep_network`].
-//! [`run_service_proxy`] only serves Services. [`clean`] removes what a killed node left behind.
+//! [`run_network`] runs only the network, and [`run_service_proxy`] only serves Services. [`clean`]
+//! removes what a killed node left behind.
 //!
 //! Invariants: a file lock allows one daemon per state directory. A new daemon adopts the pods, the
 //! network and the kernel's tables of the previous one.
@@ -24,7 +25,7 @@ mod options;
 mod pod_cidr;
 mod preflight;
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -45,19 +46,17 @@ use self::node::Node;
 
 pub use kube_proxy::remove_kube_proxy;
 pub use options::{Options, OutsideRuntime};
-pub use skep_bpf::{MapSizes, TUNNEL_PORT, Timeouts, Xdp};
 pub use skep_cri::CgroupDriver;
 pub use skep_ingress::{is_proxy as is_ingress_proxy, proxy_main as ingress_proxy_main};
 pub use skep_kubelet::{
     CacheSummary, CredentialProviders, EvictionOptions, ExternalCloud, PullOptions,
     PullVerification, Reserved, ResourceOptions, SecurityOptions, Signal, Threshold,
-    ThresholdError,
 };
-pub use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation, wireguard_ports};
+pub use skep_netmodel::{Encryption, RoutingMode, wireguard_ports};
 pub use skep_network::{
-    Handover, NETWORK_READY_REASON, PROXY_CONDITION, ProxyOptions, ProxyState, SERVING_LABEL,
-    SWITCH_LABEL, Serve, StubDomain, dns_server_main, is_dns_server, remove_wait_device,
-    report_ready, stand_by,
+    DnsSettings, Handover, Mode, NETWORK_READY_REASON, NetworkSettings, PROXY_CONDITION,
+    ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve, StandaloneSettings, dns_server_main,
+    is_dns_server, remove_wait_device, report_ready, stand_by,
 };
 
 /// Checks whether this host can run a node. Changes nothing.
@@ -142,42 +141,34 @@ pub async fn run(
 /// # Errors
 /// The host lacks a requirement, another daemon serves the node, or a component fails to start.
 pub async fn run_service_proxy(
-    options: ProxyOptions,
+    options: Options,
     client: kube::Client,
     stop: CancellationToken,
 ) -> Result<()> {
+    let options = options.network_options();
     options.validate()?;
     preflight::check_kernel_and_user()?;
     let _lock = Lock::acquire(&options.state_dir)?;
     skep_network::run_service_proxy(options, client, stop).await
 }
 
-/// Runs only the network, under another kubelet, until `stop`. See [`skep_network::AddonOptions`].
+/// Runs only the network, under another kubelet, until `stop`.
 ///
 /// # Errors
 /// The host lacks a requirement, another daemon serves the node, or a component fails to start.
 pub async fn run_network(
-    mut options: Options,
-    (cgroup, cluster_cidrs, probes): (Option<PathBuf>, Vec<ipnet::IpNet>, Option<SocketAddr>),
+    options: Options,
     client: kube::Client,
     stop: CancellationToken,
 ) -> Result<()> {
     skep_network::validate_node_name(&options.name)?;
     let _lock = Lock::acquire(&options.state_dir)?;
-    // The cluster's own DNS server stays in effect.
-    (options.serve_dns, options.teardown) = (false, false);
     let lookups = lookups(
         &kubelet_options(&options, PathBuf::new()),
         skep_ingress::Tracer::default(),
     );
-    let addon = skep_network::AddonOptions {
-        network: options.network(),
-        cgroup,
-        cluster_cidrs,
-        probes,
-    };
     skep_network::run_addon(
-        addon,
+        options.network_options(),
         lookups,
         preflight::check_kernel_and_user(),
         client,
@@ -231,8 +222,13 @@ async fn serve(
         host: Some(options.name.clone()),
     };
     let recorder = Recorder::spawn_as(client.clone(), source, stop.clone());
-    node.network
-        .start_loops(&client, recorder.clone(), &mut watches, &mut tasks)?;
+    skep_network::start_loops(
+        &node.network,
+        &client,
+        recorder.clone(),
+        Some(&mut watches),
+        &mut tasks,
+    )?;
     let proxy = skep_ingress::Options {
         addresses: options.node_ips.clone(),
         dir: proxy_dir(&options.state_dir),
@@ -347,9 +343,9 @@ fn kubelet_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Opti
         pods_max: options.pods_max,
         version: concat!("v1.37.0+skep.", env!("CARGO_PKG_VERSION")).to_owned(),
         kubelet_port: options.kubelet_port,
-        cluster_dns: options.cluster_dns.clone(),
-        cluster_domain: options.cluster_domain.clone(),
-        resolv_conf: options.resolv_conf.clone(),
+        cluster_dns: options.dns.cluster_dns.clone(),
+        cluster_domain: options.dns.cluster_domain.clone(),
+        resolv_conf: options.dns.resolv_conf().to_owned(),
         register_taints: options.register_taints.clone(),
         cloud: options.cloud.clone(),
         resources: options.resources,

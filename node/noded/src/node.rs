@@ -35,7 +35,7 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn new(options: Options, cgroups: Cgroups) -> Self {
         Node {
-            network: NodeNetwork::new(options.network()),
+            network: NodeNetwork::new(options.network_options()),
             options,
             cgroups,
             former_cgroup: String::new(),

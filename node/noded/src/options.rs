@@ -2,21 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Taint;
-use skep_bpf::{MapSizes, Timeouts, Xdp};
 use skep_cri::CgroupDriver;
 use skep_kubelet::{
     CredentialProviders, EvictionOptions, PullOptions, ResourceOptions, SecurityOptions,
 };
-use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation};
-use skep_network::StubDomain;
-use skep_observe::FlowExport;
+use skep_network::{DnsSettings, Mode, NetworkSettings, StandaloneSettings};
 
 /// The maximum length of a node name. It is the Node object's name, and part of the names of a
 /// cgroup and a directory.
@@ -69,54 +65,16 @@ pub struct Options {
     pub labels: BTreeMap<String, String>,
     /// The maximum number of pods on the node.
     pub pods_max: u32,
-    /// The DNS servers for pods with `dnsPolicy: ClusterFirst`. If empty, the node's own DNS
-    /// servers.
-    pub cluster_dns: Vec<IpAddr>,
-    /// Whether the node itself serves DNS at `cluster_dns`.
-    pub serve_dns: bool,
-    /// The cluster's DNS domain.
-    pub cluster_domain: String,
-    /// The file with the node's own DNS servers, which resolve names outside the cluster.
-    pub resolv_conf: PathBuf,
-    /// External domains with their own DNS servers.
-    pub stub_domains: Vec<StubDomain>,
-    /// Minimum time for which a policy with domain names allows a resolved address.
-    pub fqdn_ttl_min_s: u32,
-    /// How packets reach the pods of other nodes.
-    pub routing: RoutingMode,
-    /// The UDP port of the tunnel.
-    pub tunnel_port: u16,
-    /// How they are encrypted.
-    pub encryption: Encryption,
-    /// TCP ports that no NodeNetworkPolicy closes, besides the defaults.
-    pub failsafe_ports: Vec<u16>,
-    /// Where flows are exported.
-    pub flow_export: FlowExport,
+    /// Whether the daemon runs a whole node, or only a part of its network.
+    pub mode: Mode,
+    /// The datapath, routing and flow export flags.
+    pub network: NetworkSettings,
+    /// The DNS flags. Without `cluster_dns`, pods use the node's own DNS servers.
+    pub dns: DnsSettings,
+    /// The flags of the modes that run under another kubelet.
+    pub standalone: StandaloneSettings,
     /// The `TracingConfiguration` for the ingress proxy.
     pub traces: Option<PathBuf>,
-    /// How packets from outside reach backends on other hosts.
-    pub xdp: Xdp,
-    /// Size of the connection table; `None` to choose it by the machine's memory.
-    pub conntrack_max: Option<u32>,
-    /// Whether the bytes of connections are counted.
-    pub traffic_accounting: bool,
-    /// Idle timeouts of tracked connections.
-    pub conntrack_timeouts: Timeouts,
-    /// Sizes of new maps.
-    pub map_sizes: MapSizes,
-    /// SNAT source ports; `None` for the default.
-    pub snat_ports: Option<RangeInclusive<u16>>,
-    /// The API server's range of node ports; `None` for the default.
-    pub node_ports: Option<RangeInclusive<u16>>,
-    /// Where connections to Services are translated, for pods that do not choose.
-    pub service_translation: ServiceTranslation,
-    /// Whether pods get netkit interfaces, if the kernel has them.
-    pub netkit: bool,
-    /// Whether packets from pods leave the cluster with the node's address as their source.
-    pub masquerade: bool,
-    /// Prefixes outside the cluster that can route to pod addresses. Packets to them are not
-    /// masqueraded.
-    pub masquerade_except: Vec<IpNet>,
     /// Image garbage collection and eviction settings. `images` are never removed.
     pub eviction: EvictionOptions,
     /// The directory with the manifests of static pods. `None` means `manifests` in the state
@@ -167,31 +125,17 @@ impl Default for Options {
             kubelet_port: 10250,
             labels: BTreeMap::new(),
             pods_max: 110,
-            cluster_dns: Vec::new(),
-            serve_dns: false,
-            cluster_domain: "cluster.local".to_owned(),
-            resolv_conf: PathBuf::from("/etc/resolv.conf"),
-            stub_domains: Vec::new(),
-            fqdn_ttl_min_s: 60,
             serve_host: false,
             host_paths: false,
-            routing: RoutingMode::Native,
-            encryption: Encryption::None,
-            failsafe_ports: Vec::new(),
-            tunnel_port: skep_bpf::TUNNEL_PORT,
-            flow_export: FlowExport::default(),
+            mode: Mode::Node,
+            network: NetworkSettings::default(),
+            // The server needs an address, which only the caller knows.
+            dns: DnsSettings {
+                serve_dns: false,
+                ..DnsSettings::default()
+            },
+            standalone: StandaloneSettings::default(),
             traces: None,
-            xdp: Xdp::default(),
-            conntrack_max: None,
-            traffic_accounting: true,
-            conntrack_timeouts: Timeouts::default(),
-            map_sizes: MapSizes::default(),
-            snat_ports: None,
-            node_ports: None,
-            service_translation: ServiceTranslation::default(),
-            netkit: false,
-            masquerade: true,
-            masquerade_except: Vec::new(),
             eviction: EvictionOptions::default(),
             manifests_dir: None,
             check_pod: |_| Ok(Vec::new()),
@@ -217,19 +161,10 @@ impl Options {
     /// # Errors
     /// The first invalid option, by name.
     pub fn validate(&self) -> Result<()> {
-        skep_network::validate_node_name(&self.name)?;
+        self.network_options().validate()?;
         ensure!(
             self.name.len() <= NAME_LEN_MAX,
             "name: longer than {NAME_LEN_MAX} characters"
-        );
-        ensure!(
-            self.state_dir.is_absolute(),
-            "state_dir: {:?} is not an absolute path",
-            self.state_dir
-        );
-        ensure!(
-            !self.node_ips.is_empty(),
-            "node_ips: at least one address is required"
         );
         for ip in &self.node_ips {
             ensure!(
@@ -237,33 +172,17 @@ impl Options {
                 "node_ips: {ip} is not an address of this machine"
             );
         }
-        for (field, families) in [
-            (
-                "node_ips",
-                self.node_ips
-                    .iter()
-                    .map(IpAddr::is_ipv4)
-                    .collect::<Vec<_>>(),
-            ),
-            (
-                "pod_cidrs",
-                self.pod_cidrs
-                    .iter()
-                    .map(|range| range.addr().is_ipv4())
-                    .collect(),
-            ),
-            (
-                "service_cidrs",
-                self.service_cidrs
-                    .iter()
-                    .map(|range| range.addr().is_ipv4())
-                    .collect(),
-            ),
+        for (field, ranges) in [
+            ("pod_cidrs", &self.pod_cidrs),
+            ("service_cidrs", &self.service_cidrs),
         ] {
-            let one_each =
-                families.len() < 2 || (families.len() == 2 && families[0] != families[1]);
+            let is_one_of_each = match ranges[..] {
+                [] | [_] => true,
+                [first, second] => first.addr().is_ipv4() != second.addr().is_ipv4(),
+                _ => false,
+            };
             ensure!(
-                one_each,
+                is_one_of_each,
                 "{field}: at most one of each address family is allowed"
             );
         }
@@ -294,9 +213,8 @@ impl Options {
             self.cgroup_driver == CgroupDriver::Cgroupfs || skep_cri::has_systemd(),
             "cgroup_driver: systemd does not run on this machine: use cgroupfs"
         );
-        self.network().validate()?;
         ensure!(
-            !self.serve_dns || !self.cluster_dns.is_empty(),
+            !self.dns.serve_dns || !self.dns.cluster_dns.is_empty(),
             "cluster_dns: DNS needs an address"
         );
         ensure!(
@@ -321,7 +239,7 @@ impl Options {
             .iter()
             .chain(&self.pod_cidrs)
             .map(ToString::to_string);
-        let domains = [".svc".to_owned(), format!(".{}", self.cluster_domain)];
+        let domains = [".svc".to_owned(), format!(".{}", self.dns.cluster_domain)];
         ranges
             .chain(self.node_ips.iter().map(ToString::to_string))
             .chain(domains)
@@ -343,10 +261,15 @@ impl Options {
         }
     }
 
-    /// The network options.
+    /// The options of the node's network.
     #[must_use]
-    pub fn network(&self) -> skep_network::Options {
+    pub fn network_options(&self) -> skep_network::Options {
+        // No policy may cut the API server off from the kubelet.
+        let mut settings = self.network.clone();
+        settings.failsafe_ports.push(self.kubelet_port);
+
         skep_network::Options {
+            mode: self.mode,
             name: self.name.clone(),
             state_dir: self.state_dir.clone(),
             labels: self.labels.clone(),
@@ -354,37 +277,10 @@ impl Options {
             interfaces: self.interfaces.clone(),
             pod_cidrs: self.pod_cidrs.clone(),
             service_cidrs: self.service_cidrs.clone(),
-            dns_addresses: if self.serve_dns {
-                self.cluster_dns.clone()
-            } else {
-                Vec::new()
-            },
-            cluster_domain: self.cluster_domain.clone(),
-            resolv_conf: self.resolv_conf.clone(),
-            stub_domains: self.stub_domains.clone(),
-            fqdn_ttl_min_s: self.fqdn_ttl_min_s,
-            routing: self.routing,
-            encryption: self.encryption,
-            tunnel_port: self.tunnel_port,
-            failsafe_ports: self
-                .failsafe_ports
-                .iter()
-                .copied()
-                .chain([self.kubelet_port])
-                .collect(),
-            flow_export: self.flow_export.clone(),
-            xdp: self.xdp,
-            conntrack_max: self.conntrack_max,
-            traffic_accounting: self.traffic_accounting,
-            conntrack_timeouts: self.conntrack_timeouts,
-            map_sizes: self.map_sizes,
-            snat_ports: self.snat_ports.clone(),
-            node_ports: self.node_ports.clone(),
-            service_translation: self.service_translation,
-            netkit: self.netkit,
-            masquerade: self.masquerade,
-            masquerade_except: self.masquerade_except.clone(),
             teardown: self.teardown,
+            settings,
+            dns: self.dns.clone(),
+            standalone: self.standalone.clone(),
         }
     }
 }
@@ -493,7 +389,10 @@ mod tests {
             ),
             (
                 Options {
-                    routing: RoutingMode::Vxlan,
+                    network: NetworkSettings {
+                        routing: skep_netmodel::RoutingMode::Vxlan,
+                        ..NetworkSettings::default()
+                    },
                     ..good()
                 },
                 "interfaces",
@@ -507,14 +406,20 @@ mod tests {
             ),
             (
                 Options {
-                    cluster_domain: "a..b".to_owned(),
+                    dns: DnsSettings {
+                        cluster_domain: "a..b".to_owned(),
+                        ..good().dns
+                    },
                     ..good()
                 },
                 "cluster_domain",
             ),
             (
                 Options {
-                    serve_dns: true,
+                    dns: DnsSettings {
+                        serve_dns: true,
+                        ..good().dns
+                    },
                     ..good()
                 },
                 "cluster_dns",

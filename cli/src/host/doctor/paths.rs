@@ -79,7 +79,7 @@ impl<'a> ProbeContext<'a> {
                 self.between("pod to node", Some(&self.pods[0]), None, address)
             }));
         }
-        for &address in &self.options.cluster_dns {
+        for &address in &self.options.dns.cluster_dns {
             probes.push(Box::new(move || self.dns(address)));
         }
         probes.push(Box::new(|| self.api()));
@@ -141,7 +141,10 @@ impl<'a> ProbeContext<'a> {
     }
 
     fn dns(&self, server: IpAddr) -> Check {
-        let name = format!("kubernetes.default.svc.{}.", self.options.cluster_domain);
+        let name = format!(
+            "kubernetes.default.svc.{}.",
+            self.options.dns.cluster_domain
+        );
         let kind = if self.api_service().is_some_and(|service| service.is_ipv6()) {
             RecordType::AAAA
         } else {
@@ -158,7 +161,7 @@ impl<'a> ProbeContext<'a> {
         });
         Check::new("pod to DNS", outcome.context(server), || {
             self.drift().or_else(|| self.firewall()).unwrap_or_else(|| {
-                match self.options.serve_dns {
+                match self.options.dns.serve_dns {
                     false => Diagnosis::new(
                         "the cluster's DNS add-on does not answer",
                         "kubectl --namespace kube-system get pods",
@@ -238,6 +241,7 @@ impl<'a> ProbeContext<'a> {
                 )
             } else if let Some(prefix) = self
                 .options
+                .network
                 .masquerade_except
                 .iter()
                 .find(|prefix| prefix.contains(&to.ip()))
@@ -320,7 +324,7 @@ impl<'a> ProbeContext<'a> {
             .first()
             .map_or("INTERFACE", String::as_str);
         let overhead = if peer.tunnel {
-            self.options.network().overhead() as usize
+            self.options.network_options().overhead() as usize
         } else {
             0
         };
@@ -373,7 +377,7 @@ impl<'a> ProbeContext<'a> {
                     ),
                     format!("skep status, on {node}"),
                 )
-            } else if peer.tunnel && self.options.encryption != Encryption::None {
+            } else if peer.tunnel && self.options.network.encryption != Encryption::None {
                 Diagnosis::new(
                     format!(
                         "{node} answers, but not through WireGuard: it has no key, or its UDP \
@@ -385,7 +389,7 @@ impl<'a> ProbeContext<'a> {
                     ),
                 )
             } else if peer.tunnel {
-                let port = self.options.tunnel_port;
+                let port = self.options.network.tunnel_port;
                 let cause = format!(
                     "{node} answers, but not through the tunnel: {port}/udp is blocked on the way"
                 );
@@ -542,7 +546,7 @@ impl<'a> ProbeContext<'a> {
     }
 
     fn upstream_dns(&self) -> Option<SocketAddr> {
-        let text = fs::read_to_string(&self.options.resolv_conf).ok()?;
+        let text = fs::read_to_string(self.options.dns.resolv_conf()).ok()?;
         let mut servers = skep_resolvconf::ResolvConf::parse(&text)
             .addresses()
             .into_iter();

@@ -3,21 +3,16 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use k8s_openapi::api::core::v1::{Node, ObjectReference};
+use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::json;
 use skep_informer::{EventType, Recorder};
-use tokio_util::sync::CancellationToken;
 
-use super::node::NodeState;
+use crate::own_node::{self, NodeState, PROXY_CONDITION, SERVING_LABEL};
 
-/// The label with which an administrator gives a node's Services to Skep, and its value.
-pub const SWITCH_LABEL: (&str, &str) = ("network.skep.io/service-proxy", "skep");
-/// The label of a node that needs no kube-proxy. The daemon sets it to `true`.
-pub const SERVING_LABEL: &str = "network.skep.io/serving";
-/// The type of the Node's condition. Its reason is a [`ProxyState`].
-pub const PROXY_CONDITION: &str = "SkepNetwork";
+/// The source of a service proxy's Events.
+pub(crate) const COMPONENT: &str = "skep-service-proxy";
 
 const PATCH_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -39,7 +34,7 @@ pub enum ProxyState {
 }
 
 /// Writes to the proxy's own Node.
-pub(super) struct Status {
+pub(crate) struct Status {
     nodes: Api<Node>,
     name: String,
     recorder: Recorder,
@@ -81,8 +76,7 @@ impl ProxyState {
 }
 
 impl Status {
-    pub(super) fn new(client: &Client, name: &str, stop: &CancellationToken) -> Self {
-        let recorder = Recorder::spawn(client.clone(), "skep-service-proxy", stop.clone());
+    pub(crate) fn new(client: &Client, name: &str, recorder: Recorder) -> Self {
         Self {
             nodes: Api::all(client.clone()),
             name: name.to_owned(),
@@ -138,13 +132,7 @@ impl Status {
 
     pub(super) fn event(&self, kind: EventType, reason: &'static str, message: String) {
         tracing::info!(reason, "{message}");
-        let name = Some(self.name.clone());
-        let node = ObjectReference {
-            kind: Some("Node".to_owned()),
-            uid: name.clone(),
-            name,
-            ..Default::default()
-        };
+        let node = own_node::reference(&self.name);
         self.recorder.event(kind, node, reason, message);
     }
 

@@ -15,7 +15,6 @@ use kube::{Client, ResourceExt as _};
 use parking_lot::Mutex;
 use skep_bpf::{Datapath, Error};
 use skep_netmodel::ServiceTranslation;
-use skep_supervisor::Tasks;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -37,35 +36,22 @@ pub(crate) struct Takeover {
 }
 
 impl Takeover {
-    pub(crate) fn start(
-        datapath: &Arc<Datapath>,
-        pods: PodNamespaces,
-        client: &Client,
-        node: &str,
-        tasks: &mut Tasks,
-    ) -> Arc<Self> {
-        let datapath = Arc::new(Mutex::new(Arc::clone(datapath)));
-        let takeover = Arc::new(Self {
-            datapath,
+    pub(crate) fn new(datapath: Arc<Datapath>, pods: PodNamespaces) -> Self {
+        Self {
+            datapath: Arc::new(Mutex::new(datapath)),
             pods,
             per_packet: watch::Sender::default(),
             stop_watch: CancellationToken::new(),
-        });
+        }
+    }
+
+    /// Follows the node's pods and kube-proxy's open flows. Never returns.
+    pub(crate) async fn run(self: Arc<Self>, client: Client, node: String) {
         let config = Config::default().fields(&format!("spec.nodeName={node}"));
-        let this = Arc::clone(&takeover);
-        let client = client.clone();
-        tasks.spawn("takeover", move |stop| {
-            let this = Arc::clone(&this);
-            let client = client.clone();
-            let config = config.clone();
-            stop.run_until_cancelled_owned(async move {
-                let watching = this
-                    .stop_watch
-                    .run_until_cancelled(this.watch_pods(&client, config));
-                tokio::join!(watching, this.apply_pods(), this.prune());
-            })
-        });
-        takeover
+        let watching = self
+            .stop_watch
+            .run_until_cancelled(self.watch_pods(&client, config));
+        tokio::join!(watching, self.apply_pods(), self.prune());
     }
 
     /// Translates new connections. All Services must be in the tables.

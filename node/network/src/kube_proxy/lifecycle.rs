@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use kube::Client;
 use skep_bpf::{Datapath, Phase};
-use skep_informer::EventType;
+use skep_informer::{EventType, Recorder};
 use skep_observe::Preflight;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -16,10 +16,11 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::node::{self, NodeState};
-use super::status::{ProxyState, Status};
+use super::status::{COMPONENT, ProxyState, Status};
 use super::takeover::Takeover;
+use crate::own_node::{self, NodeState};
 use crate::proxy_health::{self, ProxyHealth};
+use crate::settings::{Handover, Serve};
 
 /// The interval of checks during a transition.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -31,39 +32,15 @@ const STAND_BY: Duration = Duration::from_secs(30);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 const HEALTH_BYTES_MAX: u64 = 8_192;
 
-/// When a service proxy serves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Serve {
-    /// It only observes.
-    Never,
-    /// While its Node has [`SWITCH_LABEL`](super::SWITCH_LABEL).
-    ByLabel,
-    /// As soon as its tables are complete.
-    Always,
-}
-
-/// How a service proxy takes turns with kube-proxy.
-#[derive(Clone, Copy, Debug)]
-pub struct Handover {
-    /// When Skep serves.
-    pub serve: Serve,
-    /// How long open connections may delay the return to kube-proxy.
-    pub drain_timeout: Duration,
-    /// The address of kube-proxy's `/healthz`.
-    pub healthz: SocketAddr,
-}
-
 /// The loop that changes the datapath's phase.
 #[derive(Clone)]
-pub(super) struct Lifecycle {
-    pub(super) handover: Handover,
-    pub(super) datapath: Arc<Datapath>,
+pub(crate) struct Lifecycle {
+    pub(crate) handover: Handover,
+    pub(crate) datapath: Arc<Datapath>,
     /// `None` if the proxy neither serves nor ever will.
-    pub(super) takeover: Option<Arc<Takeover>>,
-    pub(super) health: Arc<ProxyHealth>,
-    pub(super) status: Arc<Status>,
-    /// Returns why the node should not take over. Blocks.
-    pub(super) unfit: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+    pub(crate) takeover: Option<Arc<Takeover>>,
+    pub(crate) health: Arc<ProxyHealth>,
+    pub(crate) status: Arc<Status>,
 }
 
 impl Handover {
@@ -73,8 +50,8 @@ impl Handover {
 }
 
 impl Lifecycle {
-    pub(super) async fn run(self, client: Client, name: String, stop: CancellationToken) {
-        let (watching, seen) = node::watch(&client, &name, stop.clone());
+    pub(crate) async fn run(self, client: Client, name: String, stop: CancellationToken) {
+        let (watching, seen) = own_node::watch(&client, &name, stop.clone());
         tokio::join!(watching, stop.run_until_cancelled(self.follow(seen)));
     }
 
@@ -130,8 +107,9 @@ impl Lifecycle {
         // After a reboot, there may be no kube-proxy to leave the node to.
         let is_alone = self.handover.serve == Serve::Always || (is_wanted && node.is_serving);
         if phase == Phase::Observing {
-            let unfit = Arc::clone(&self.unfit);
-            let reasons = tokio::task::spawn_blocking(move || unfit()).await?;
+            let datapath = Arc::clone(&self.datapath);
+            let reasons =
+                tokio::task::spawn_blocking(move || Preflight::error_messages(&datapath)).await?;
             if !reasons.is_empty() {
                 ensure!(is_alone, "{}", reasons.join("; "));
                 self.status
@@ -210,16 +188,19 @@ impl Lifecycle {
 /// # Errors
 /// The address for probes is in use.
 pub async fn stand_by(
-    (name, client): (&str, &Client),
+    name: &str,
+    client: &Client,
     handover: Handover,
     probes: Option<SocketAddr>,
-    (error, failing): (&anyhow::Error, Duration),
+    error: &anyhow::Error,
+    failing: Duration,
 ) -> Result<()> {
     let stop = CancellationToken::new();
     let health = Arc::<ProxyHealth>::default();
     let _guard = stop.clone().drop_guard();
-    let status = Status::new(client, name, &stop);
-    let (watching, mut seen) = node::watch(client, name, stop.clone());
+    let recorder = Recorder::spawn(client.clone(), COMPONENT, stop.clone());
+    let status = Status::new(client, name, recorder);
+    let (watching, mut seen) = own_node::watch(client, name, stop.clone());
     let reporting = async {
         let node = seen
             .wait_for(Option::is_some)

@@ -1,0 +1,38 @@
+//! The modes in which a node's network runs (ADR 370).
+
+/// How much of a node's network the daemon provides.
+///
+/// A mode selects the parts that are opened, by the methods below, and the loops that run, by the
+/// table in `loops.rs`. The variants' comments are the help of `skep node --only`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Mode {
+    /// The network of a whole node, with its DNS server.
+    #[default]
+    #[value(skip)]
+    Node,
+    /// A service proxy that builds its tables and reports, but changes no traffic.
+    Observe,
+    /// A kube-proxy replacement. Does not need Skep's kubelet, container runtime or pod network.
+    ServiceProxy,
+    /// The pod network, Services and policies, as the CNI plugin of another kubelet.
+    Network,
+}
+
+impl Mode {
+    /// Whether Skep owns the pods' addresses, interfaces and routes. Otherwise another CNI plugin
+    /// does.
+    pub(crate) fn has_pod_network(self) -> bool {
+        match self {
+            Self::Node | Self::Network => true,
+            Self::ServiceProxy | Self::Observe => false,
+        }
+    }
+
+    /// Whether Skep enforces network policies.
+    pub(crate) fn has_policy(self) -> bool {
+        match self {
+            Self::Node | Self::Network => true,
+            Self::ServiceProxy | Self::Observe => false,
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Feeds the service loop from watches of the API server, in the modes that have no replica.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use futures::stream::{once, select};
+use k8s_openapi::api::core::v1::{Node, Service};
+use kube::Client;
+use kube::runtime::watcher::{Config, Event};
+use skep_informer::{Events, watch};
+use skep_netmodel::{NodeIdentity, Options};
+use skep_netstream::Item;
+use tokio_stream::wrappers::WatchStream;
+use tokio_util::sync::CancellationToken;
+
+use crate::host_ports;
+use crate::inputs::on_own_thread;
+use crate::own_node::{self, NodeState};
+use crate::services::ServiceLoop;
+
+/// Excludes headless Services and those of another proxy.
+const OURS: &str = "!service.kubernetes.io/service-proxy-name,!service.kubernetes.io/headless";
+
+/// Serves Services for the node's zone until `stop`.
+pub(crate) async fn run(
+    name: String,
+    client: Client,
+    writer: ServiceLoop,
+    stop: CancellationToken,
+) {
+    let (watching, mut seen) = own_node::watch(&client, &name, stop.clone());
+    let writing = async {
+        let Ok(Some(own)) = seen.wait_for(Option::is_some).await.map(|own| own.clone()) else {
+            return;
+        };
+        writer.health.set_eligible(own.eligible);
+        let identity = NodeIdentity {
+            name: name.clone(),
+            zone: own.zone,
+            addresses: own.addresses,
+            ..NodeIdentity::default()
+        };
+        let reported = Arc::clone(&writer.health);
+        let zones = WatchStream::new(seen)
+            .filter_map(ready)
+            .map(move |own: NodeState| {
+                reported.set_eligible(own.eligible);
+                own.zone
+            });
+        let ours = || Config::default().labels(OURS);
+        let (services, nodes) = with_nodes(watch(&client, ours()), client.clone());
+        let items = select(
+            services.map(Item::Service),
+            watch(&client, ours()).map(Item::Slice),
+        );
+        let inputs = writer.follow(items.boxed(), host_ports::none(), zones.boxed(), nodes);
+        on_own_thread(writer.run(inputs, identity, stop)).await;
+    };
+    tokio::join!(watching, writing);
+}
+
+/// Adds a watch of all Nodes, which begins with the first Service that has tiers.
+fn with_nodes(services: Events<Service>, client: Client) -> (Events<Service>, Events<Node>) {
+    let needed = CancellationToken::new();
+    let nodes = once(needed.clone().cancelled_owned())
+        .flat_map(move |()| watch(&client, Config::default()));
+    let services = services.inspect(move |event| {
+        if let Event::Apply(service) | Event::InitApply(service) = event
+            && service
+                .metadata
+                .annotations
+                .as_ref()
+                .is_some_and(|all| Options::parse(all).0.has_tiers())
+        {
+            needed.cancel();
+        }
+    });
+    (services.boxed(), nodes.boxed())
+}
