@@ -1,0 +1,256 @@
+//! `skep net capture`: writes the packets of a pod or a Service as pcapng.
+
+use std::borrow::Cow;
+use std::fs::{File, Permissions};
+use std::io;
+use std::io::{BufWriter, IsTerminal as _, Write};
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use pcap_file::DataLink;
+use pcap_file::pcapng::PcapNgWriter;
+use pcap_file::pcapng::blocks::enhanced_packet::{EnhancedPacketBlock, EnhancedPacketOption};
+use pcap_file::pcapng::blocks::interface_description::{
+    InterfaceDescriptionBlock, InterfaceDescriptionOption,
+};
+use pcap_file::pcapng::blocks::opt_common::CommonOption;
+use skep_observe::{CapturedPacket, Inspector, SNAP_LEN_MAX, pin_dir};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::net::name::is_service;
+use crate::net::output::filter::Filter;
+use crate::net::transport::source::Source;
+
+/// The kernel's buffer holds some 650 full packets, so this keeps up with 65,000 a second.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How soon a new backend or pod address is captured.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Where to write packets, and how many.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  skep net capture --service default/web --file web.pcapng
+  skep net capture --pod default/web-0 --port 53 --count 100 | tshark -r - -T fields -e frame.comment
+  ssh root@worker-2 skep net capture --pod default/web-0 | wireshark -k -i -")]
+pub(crate) struct CaptureArgs {
+    /// The pcapng file to write [default: standard output].
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Stop after this many packets [default: when interrupted].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    /// Bytes to keep of each packet.
+    #[arg(long, value_name = "BYTES", default_value_t = SNAP_LEN_MAX as u32,
+        value_parser = clap::value_parser!(u32).range(64..=SNAP_LEN_MAX as i64))]
+    snaplen: u32,
+}
+
+/// Captures until a signal, the count, or the end of the pipe.
+///
+/// # Errors
+/// The node is not this machine's, has no such pod or Service, or has another capture.
+pub(crate) async fn run(source: &Source, filter: &Filter, args: &CaptureArgs) -> Result<ExitCode> {
+    let is_closed = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
+    match capture(source, filter, args).await {
+        Err(error) if !error.root_cause().downcast_ref().is_some_and(is_closed) => Err(error),
+        _ => Ok(ExitCode::SUCCESS),
+    }
+}
+
+async fn capture(source: &Source, filter: &Filter, args: &CaptureArgs) -> Result<()> {
+    let given = [
+        filter.pod.is_some(),
+        filter.service.is_some(),
+        filter.address.is_some(),
+    ];
+    ensure!(
+        given.into_iter().filter(|it| *it).count() == 1,
+        "pass one of --pod, --service and --address"
+    );
+    let opened;
+    let kernel = match source {
+        Source::Remote(_) => {
+            bail!("--node cannot capture packets: run this command on the node, e.g. through ssh")
+        }
+        Source::Archive(_) => bail!("an archive has no packets: omit --from"),
+        Source::Pins(kernel) => &**kernel,
+        Source::Daemon(_) => {
+            opened = Inspector::open(&pin_dir(&source.status().await?.node))
+                .context("open the node's maps")?;
+            &opened
+        }
+    };
+    let found = ends(kernel, filter)?;
+    if let Some(pod) = filter.pod.as_ref().filter(|_| found.is_empty()) {
+        bail!(
+            "this node has no pod {pod} with an address of its own: see `skep net endpoint list`, or use --address"
+        );
+    }
+    ensure!(
+        !found.is_empty(),
+        "this node has no Service {}",
+        filter.service.as_deref().unwrap_or_default()
+    );
+    let mut capture = kernel.capture(args.snaplen, filter.port)?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut out = Pcapng {
+        writer: PcapNgWriter::new(output(args)?)?,
+        interfaces: Vec::new(),
+        snaplen: args.snaplen,
+    };
+    capture.renew(&found)?;
+    eprintln!("Capturing. Press Ctrl-C to stop.");
+    let mut count = 0;
+    let mut renewed = Instant::now();
+    let most = args.count.unwrap_or(u64::MAX);
+    let mut is_last = false;
+    while count < most && !is_last {
+        is_last = tokio::select! {
+            _ = interrupt.recv() => true,
+            _ = terminate.recv() => true,
+            () = tokio::time::sleep(POLL_INTERVAL) => false,
+        };
+        // Under a flood, the buffer is never empty.
+        let began = Instant::now();
+        while count < most
+            && began.elapsed() < REFRESH_INTERVAL
+            && let Some(packet) = capture.next_packet()
+        {
+            out.write(kernel, packet)?;
+            count = count.saturating_add(1);
+        }
+        out.writer.get_mut().flush().context("write the capture")?;
+        if renewed.elapsed() >= REFRESH_INTERVAL {
+            renewed = Instant::now();
+            capture.renew(&ends(kernel, filter)?)?;
+        }
+    }
+    eprintln!(
+        "{count} packets captured, {} lost because the buffer was full.",
+        capture.lost()
+    );
+    Ok(())
+}
+
+/// The addresses and ports to capture; port 0 is any. The packets of a socket that was translated
+/// in `connect()` only have the backend's address, so a Service includes its backends.
+fn ends(kernel: &Inspector, filter: &Filter) -> Result<Vec<SocketAddr>> {
+    let any_port = |address: IpAddr| SocketAddr::new(address, 0);
+    let mut ends: Vec<SocketAddr> = filter.address.map(any_port).into_iter().collect();
+    if let Some(pod) = &filter.pod {
+        ends.extend(
+            kernel
+                .endpoints()?
+                .iter()
+                .filter(|row| row.pod == *pod)
+                .map(|row| any_port(row.address)),
+        );
+    }
+    if let Some(service) = &filter.service {
+        let own = kernel.node_addresses()?;
+        for row in kernel
+            .services()?
+            .iter()
+            .filter(|row| is_service(&row.name, service))
+        {
+            let addresses = if row.address.is_unspecified() {
+                own.as_slice()
+            } else {
+                &[row.address]
+            };
+            ends.extend(
+                addresses.iter().map(|address| {
+                    SocketAddr::new(*address, row.port_range.map_or(row.port, |_| 0))
+                }),
+            );
+            ends.extend(row.backend_ends());
+        }
+    }
+    Ok(ends)
+}
+
+fn output(args: &CaptureArgs) -> Result<BufWriter<Box<dyn Write>>> {
+    let Some(path) = &args.file else {
+        ensure!(
+            !io::stdout().is_terminal(),
+            "pcapng is binary: pass --file, or pipe it to tshark or wireshark"
+        );
+        return Ok(BufWriter::new(Box::new(io::stdout())));
+    };
+    // Packets may contain secrets.
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(path)
+        .and_then(|file| {
+            if file.metadata()?.is_file() {
+                file.set_permissions(Permissions::from_mode(0o600))?;
+            }
+            Ok(file)
+        });
+    Ok(BufWriter::new(Box::new(
+        file.with_context(|| format!("create {}", path.display()))?,
+    )))
+}
+
+struct Pcapng {
+    writer: PcapNgWriter<BufWriter<Box<dyn Write>>>,
+    /// The index of each interface that the file has, by its number in the file.
+    interfaces: Vec<u32>,
+    snaplen: u32,
+}
+
+impl Pcapng {
+    fn write(&mut self, kernel: &Inspector, packet: CapturedPacket) -> Result<()> {
+        let CapturedPacket {
+            time,
+            ifindex,
+            len,
+            frame,
+            comment,
+        } = packet;
+        let known = self.interfaces.iter().position(|known| *known == ifindex);
+        let interface_id = u32::try_from(known.unwrap_or(self.interfaces.len()))?;
+        if known.is_none() {
+            let pod = kernel
+                .endpoints()?
+                .into_iter()
+                .find(|row| row.ifindex == ifindex);
+            let name = pod.map_or_else(|| format!("ifindex {ifindex}"), |row| row.pod);
+            let options = vec![InterfaceDescriptionOption::IfName(name.into())];
+            let block = InterfaceDescriptionBlock {
+                linktype: DataLink::ETHERNET,
+                snaplen: self.snaplen,
+                options,
+            };
+            self.writer
+                .write_pcapng_block(block)
+                .context("write the capture")?;
+            self.interfaces.push(ifindex);
+        }
+        let options = vec![EnhancedPacketOption::Common(CommonOption::Comment(
+            comment.into(),
+        ))];
+        let timestamp = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let data = Cow::Owned(frame);
+        let block = EnhancedPacketBlock {
+            interface_id,
+            timestamp,
+            original_len: len,
+            data,
+            options,
+        };
+        self.writer
+            .write_pcapng_block(block)
+            .map(drop)
+            .context("write the capture")
+    }
+}
