@@ -1,43 +1,54 @@
 //! Per-node datapath configuration.
 
-use crate::{CtTimeouts, EP_EGRESS, EP_INGRESS, Ip};
+use crate::flags::flags;
+use crate::{CtTimeouts, EndpointFlags, Ip};
 
-/// Flag of [`Config::flags`]: programs write their debug lines to `AYA_LOGS`.
-pub const CONFIG_DEBUG: u32 = 1 << 0;
-/// Flag of [`Config::flags`]: another CNI manages the pod network. Packets to backends may then
-/// leave through any interface that has a route.
-pub const CONFIG_FOREIGN: u32 = 1 << 1;
+flags! {
+    /// Flags of [`Config::flags`].
+    pub struct ConfigFlags: u32 {
+        /// Programs write their debug lines to `AYA_LOGS`.
+        const DEBUG = 1 << 0;
+        /// Another CNI manages the pod network. Packets to backends may then leave through any
+        /// interface that has a route.
+        const FOREIGN = 1 << 1;
+        /// Pod traffic that leaves the cluster is masqueraded (SNAT).
+        const MASQUERADE = 1 << 2;
+        /// A flow watcher is active, so programs emit events.
+        const WATCHED = 1 << 3;
+        /// A watcher traces connections, so programs also report decisions about forwarded packets.
+        const FOLLOWED = 1 << 4;
+        /// `EGRESS` may have entries.
+        const EGRESS = 1 << 5;
+        /// Tunnel packets must travel inside WireGuard.
+        const ENCRYPTED = 1 << 6;
+        /// Although there is a tunnel, some nodes use native routing.
+        const MIXED_ROUTING = 1 << 7;
+        /// NodeNetworkPolicies select the node for ingress.
+        const NODE_INGRESS_POLICY = 1 << 8;
+        /// NodeNetworkPolicies select the node for egress.
+        const NODE_EGRESS_POLICY = 1 << 9;
+        /// Routing rules or routes of the administrator may apply to packets for pods, so these
+        /// need a route lookup too.
+        const CUSTOM_ROUTING = 1 << 10;
+        /// The bytes of new connections are counted.
+        const METERED = 1 << 11;
+        /// No program is attached to sockets or interfaces (ADR 349).
+        const DETACHED = 1 << 16;
+        /// New connections to Services are left to netfilter.
+        const DRAINING = 1 << 17;
+        /// `INHERITED` may have entries.
+        const INHERITS = 1 << 18;
+        /// `INHERITED` may lack entries, so no connection is picked up.
+        const JOINING = 1 << 19;
+    }
+}
 
-/// Flag of [`Config::flags`]: pod traffic that leaves the cluster is masqueraded (SNAT).
-pub const CONFIG_MASQUERADE: u32 = 1 << 2;
-/// Flag of [`Config::flags`]: a flow watcher is active, so programs emit events.
-pub const CONFIG_WATCHED: u32 = 1 << 3;
-/// Flag of [`Config::flags`]: a watcher traces connections, so programs also report decisions about
-/// forwarded packets.
-pub const CONFIG_FOLLOWED: u32 = 1 << 4;
-/// Flag of [`Config::flags`]: `EGRESS` may have entries.
-pub const CONFIG_EGRESS: u32 = 1 << 5;
-/// Flag of [`Config::flags`]: tunnel packets must travel inside WireGuard.
-pub const CONFIG_ENCRYPTED: u32 = 1 << 6;
-/// Flag of [`Config::flags`]: although there is a tunnel, some nodes use native routing.
-pub const CONFIG_MIXED_ROUTING: u32 = 1 << 7;
-/// Position of the node's own [`crate::EP_INGRESS`] and [`crate::EP_EGRESS`] in [`Config::flags`].
-const NODE_POLICY_SHIFT: u32 = 8;
-/// Mask of [`Config::flags`]: the directions in which NodeNetworkPolicies select the node.
-pub const CONFIG_NODE_POLICY: u32 = (EP_INGRESS | EP_EGRESS) << NODE_POLICY_SHIFT;
-/// Flag of [`Config::flags`]: routing rules or routes of the administrator may apply to packets for
-/// pods, so these need a route lookup too.
-pub const CONFIG_CUSTOM_ROUTING: u32 = 1 << 10;
-/// Flag of [`Config::flags`]: the bytes of new connections are counted.
-pub const CONFIG_METERED: u32 = 1 << 11;
-/// Flag of [`Config::flags`]: no program is attached to sockets or interfaces (ADR 349).
-pub const CONFIG_DETACHED: u32 = 1 << 16;
-/// Flag of [`Config::flags`]: new connections to Services are left to netfilter.
-pub const CONFIG_DRAINING: u32 = 1 << 17;
-/// Flag of [`Config::flags`]: `INHERITED` may have entries.
-pub const CONFIG_INHERITS: u32 = 1 << 18;
-/// Flag of [`Config::flags`]: `INHERITED` may lack entries, so no connection is picked up.
-pub const CONFIG_JOINING: u32 = 1 << 19;
+impl ConfigFlags {
+    /// Both directions in which NodeNetworkPolicies may select the node.
+    pub const NODE_POLICY: Self = Self::NODE_INGRESS_POLICY.union(Self::NODE_EGRESS_POLICY);
+    /// Shifted down by this, [`ConfigFlags::NODE_POLICY`] is [`EndpointFlags::POLICY`].
+    const NODE_POLICY_SHIFT: u32 = Self::NODE_POLICY.bits().trailing_zeros();
+}
 
 /// Value of `NODE_ADDRS`: one of the node's own addresses.
 pub const NODE_OWN: u32 = 0;
@@ -54,8 +65,8 @@ pub struct Config {
     /// Cookie of the host network namespace. Node ports are served on loopback only there, not in
     /// pods.
     pub netns_cookie: u64,
-    /// `CONFIG_*` flags.
-    pub flags: u32,
+    /// Features that are on, and the phase of a takeover.
+    pub flags: ConfigFlags,
     /// [`crate::ABI_VERSION`] of the daemon that wrote the maps.
     pub abi: u32,
     /// First node port, host order.
@@ -117,16 +128,19 @@ impl Config {
         (mask.words()[0] != 0).then(|| matches(3) && matches(2) && matches(1) && matches(0))
     }
 
-    /// The directions in which policies select the node, as `EP_*` flags.
+    /// The directions in which policies select the node.
     #[inline(always)]
-    pub const fn node_policy(&self) -> u32 {
-        (self.flags & CONFIG_NODE_POLICY) >> NODE_POLICY_SHIFT
+    pub const fn node_policy(&self) -> EndpointFlags {
+        let selected = self.flags.intersection(ConfigFlags::NODE_POLICY);
+        EndpointFlags::from_bits_retain(selected.bits() >> ConfigFlags::NODE_POLICY_SHIFT)
     }
 
     /// Sets [`Config::node_policy`].
-    pub const fn set_node_policy(&mut self, flags: u32) {
-        self.flags =
-            self.flags & !CONFIG_NODE_POLICY | flags << NODE_POLICY_SHIFT & CONFIG_NODE_POLICY;
+    pub fn set_node_policy(&mut self, directions: EndpointFlags) {
+        let ingress = directions.contains(EndpointFlags::INGRESS_POLICY);
+        let egress = directions.contains(EndpointFlags::EGRESS_POLICY);
+        self.flags.set(ConfigFlags::NODE_INGRESS_POLICY, ingress);
+        self.flags.set(ConfigFlags::NODE_EGRESS_POLICY, egress);
     }
 }
 

@@ -3,6 +3,7 @@
 //! A connection has one row of `CONNTRACK`, with all that changes. `CT_INDEX` has an immutable
 //! entry for each of its directions, with the translation.
 
+use crate::flags::{flags, word_union};
 use crate::{Be16, Ip};
 
 /// [`Tuple::zone`] of connections that NodeNetworkPolicies decide.
@@ -147,18 +148,25 @@ pub type CtTimeouts = [u32; 32];
 /// A tick is 2²⁸ ns of the monotonic clock, about a quarter of a second. 32 bits last 36 years.
 pub const CT_TICK_BITS: u32 = 28;
 
-/// Flag of [`CtEntry::flags`]: the entry is for replies.
-pub const CT_REPLY: u8 = 1 << 0;
-/// Flag of [`CtEntry::flags`]: the server sees another address than the client's.
-pub const CT_SNAT: u8 = 1 << 1;
-/// Flag of [`CtEntry::flags`]: another connection has translated the packets before this one.
-pub const CT_CHAINED: u8 = 1 << 2;
-/// Flag of [`CtEntry::flags`]: replies are not tracked.
-pub const CT_ONE_WAY: u8 = 1 << 3;
-/// Flag of [`CtEntry::flags`]: the handshake was not seen, so the opener is a guess.
-pub const CT_PICKED_UP: u8 = 1 << 4;
-/// Flag of [`CtEntry::flags`]: its payload is counted in `CT_BYTES`.
-pub const CT_METERED: u8 = 1 << 5;
+flags! {
+    /// Flags of [`CtEntry::flags`].
+    pub struct CtEntryFlags: u8 {
+        /// The entry is for replies.
+        const REPLY = 1 << 0;
+        /// The server sees another address than the client's.
+        const SNAT = 1 << 1;
+        /// Another connection has translated the packets before this one.
+        const CHAINED = 1 << 2;
+        /// Replies are not tracked.
+        const ONE_WAY = 1 << 3;
+        /// The handshake was not seen, so the opener is a guess.
+        const PICKED_UP = 1 << 4;
+        /// Its payload is counted in `CT_BYTES`.
+        const METERED = 1 << 5;
+        /// The connection's service has [`crate::SvcFlags::SLEEPS`].
+        const SLEEPS = 1 << 7;
+    }
+}
 
 /// Value of `CT_INDEX`: one direction of a connection.
 #[repr(C)]
@@ -172,23 +180,63 @@ pub struct CtEntry {
     pub serial: u16,
     /// Why the connection is tracked.
     pub kind: CtKind,
-    /// [`CT_REPLY`], [`CT_SNAT`], [`CT_CHAINED`], [`CT_ONE_WAY`], [`CT_PICKED_UP`],
-    /// [`CT_METERED`].
-    pub flags: u8,
+    /// The direction, and how the connection is translated.
+    pub flags: CtEntryFlags,
     /// Id of the service; 0 is none.
     pub service: u32,
     /// The interface through which replies leave; 0 if the routes decide, as for pods.
     pub ifindex: u32,
 }
 
-/// Flag of [`CtStatus::flags`]: the connection counts against its owners' shares.
-pub const CT_CHARGED: u8 = 1 << 4;
-/// Flag of [`CtStatus::flags`]: the connection counts in `CONNECTIONS`.
-pub const CT_COUNTED: u8 = 1 << 5;
-/// Flag of [`CtStatus::flags`]: the backend was removed, and the client's next packet is rejected.
-pub const CT_ENDED: u8 = 1 << 6;
-/// Flag of [`CtStatus::flags`]: the server sent the first FIN, or the packet that was picked up.
-pub const CT_BY_SERVER: u8 = 1 << 7;
+flags! {
+    /// Flags of [`CtStatus::flags`]. Below them, the client and the server each have a counter of
+    /// two bits, for the ticks in which they sent data and got no answer.
+    pub struct CtStatusFlags: u8 {
+        /// The connection counts against its owners' shares.
+        const CHARGED = 1 << 4;
+        /// The connection counts in `CONNECTIONS`.
+        const COUNTED = 1 << 5;
+        /// The backend was removed, and the client's next packet is rejected.
+        const ENDED = 1 << 6;
+        /// The server sent the first FIN, or the packet that was picked up.
+        const BY_SERVER = 1 << 7;
+    }
+}
+
+impl CtStatusFlags {
+    /// The mask of a counter of unanswered ticks, and its maximum.
+    const UNANSWERED_MAX: u8 = 0b11;
+
+    /// The position of an end's counter.
+    #[inline(always)]
+    const fn unanswered_shift(is_server: bool) -> u8 {
+        2 * is_server as u8
+    }
+
+    /// Resets an end's counter of unanswered ticks.
+    #[inline(always)]
+    pub const fn clear_unanswered(&mut self, is_server: bool) {
+        self.0 &= !(Self::UNANSWERED_MAX << Self::unanswered_shift(is_server));
+    }
+
+    /// Whether an end's counter of unanswered ticks is below its maximum.
+    #[inline(always)]
+    pub const fn can_count_unanswered(self, is_server: bool) -> bool {
+        self.0 >> Self::unanswered_shift(is_server) & Self::UNANSWERED_MAX != Self::UNANSWERED_MAX
+    }
+
+    /// Increments an end's counter of unanswered ticks, which must be below its maximum.
+    #[inline(always)]
+    pub const fn count_unanswered(&mut self, is_server: bool) {
+        self.0 += 1 << Self::unanswered_shift(is_server);
+    }
+
+    /// Whether the counter of either end has reached its maximum.
+    #[inline(always)]
+    pub const fn is_unanswered(self) -> bool {
+        self.0 & self.0 >> 1 & 0b0101 != 0
+    }
+}
 
 /// The part of a row that changes atomically, by compare-and-swap.
 #[repr(C, align(8))]
@@ -200,9 +248,8 @@ pub struct CtStatus {
     pub serial: u16,
     /// The state.
     pub state: CtState,
-    /// [`CT_CHARGED`], [`CT_COUNTED`], [`CT_ENDED`], [`CT_BY_SERVER`]. Of the low four bits, the
-    /// client and the server have two each, to count the ticks in which they sent data in vain.
-    pub flags: u8,
+    /// Where the connection is counted, and how it ends.
+    pub flags: CtStatusFlags,
 }
 
 impl CtStatus {
@@ -212,14 +259,14 @@ impl CtStatus {
         self.seen as u64
             | (self.serial as u64) << 32
             | (self.state.0 as u64) << 48
-            | (self.flags as u64) << 56
+            | (self.flags.0 as u64) << 56
     }
 
     /// The inverse of [`CtStatus::to_bits`].
     #[inline(always)]
     pub const fn from_bits(bits: u64) -> Self {
         let state = CtState((bits >> 48) as u8);
-        let flags = (bits >> 56) as u8;
+        let flags = CtStatusFlags((bits >> 56) as u8);
         Self {
             seen: bits as u32,
             serial: (bits >> 32) as u16,
@@ -229,10 +276,48 @@ impl CtStatus {
     }
 }
 
-/// Bit of [`CtRow::verdict`]: the policies allowed the connection when it was last evaluated.
-pub const CT_ALLOWED: u32 = 1 << 0;
-/// Bit of [`CtRow::verdict`]: they denied it.
-pub const CT_DENIED: u32 = 1 << 1;
+flags! {
+    /// Flags of [`CtRow::verdict`]. The bits above them are a stamp of the policy generation that
+    /// gave the verdict.
+    pub struct CtVerdict: u32 {
+        /// The policies allowed the connection when it was last evaluated.
+        const ALLOWED = 1 << 0;
+        /// The policies denied it.
+        const DENIED = 1 << 1;
+    }
+}
+
+impl CtVerdict {
+    /// Adds a stamp, whose two low bits are 0, or removes it again. After a stamp other than its
+    /// own, a verdict equals neither [`CtVerdict::ALLOWED`] nor [`CtVerdict::DENIED`].
+    #[inline(always)]
+    #[must_use]
+    pub const fn toggle_stamp(self, stamp: u32) -> Self {
+        Self(self.0 ^ stamp)
+    }
+}
+
+word_union! {
+    /// What a connection caches about its destination. [`CtEntry::kind`] selects the member.
+    pub union CtCache {
+        /// For a Service: the last known row of the backend in `BACKENDS`.
+        backend: u32 => of_backend, backend_mut;
+        /// For masquerading: the outgoing interface; 0 with an egress address.
+        out_ifindex: u32 => of_out_ifindex, out_ifindex_mut;
+    }
+}
+
+word_union! {
+    /// State of the transport protocol. [`Tuple::proto`] selects the member.
+    pub union CtTransport {
+        /// For TCP: the high half of the client's and the server's last acknowledgment number, with
+        /// the lowest bit set; 0 if it is unknown.
+        acks: [u16; 2] => of_acks, acks_mut;
+        /// For UDP from a pod to a Service: the low half of the cookie of the socket that sent
+        /// last; 0 if it is unknown (ADR 363).
+        socket: u32 => of_socket, socket_mut;
+    }
+}
 
 /// A row of `CONNTRACK`, one cache line.
 #[repr(C)]
@@ -242,14 +327,12 @@ pub struct CtRow {
     pub status: CtStatus,
     /// The tuple of the client's packets, before translation.
     pub original: Tuple,
-    /// [`CT_ALLOWED`] or [`CT_DENIED`], below a stamp of the policy's generation; 0 is none.
-    pub verdict: u32,
-    /// The last known row of the backend in `BACKENDS`. For masquerading, the outgoing interface.
-    pub backend: u32,
-    /// The high half of the client's and the server's last acknowledgement number, with the lowest
-    /// bit set; 0 if it is unknown. For UDP from a pod to a Service, the two low 16-bit words of
-    /// the cookie of the socket that sent last, lowest first.
-    pub acks: [u16; 2],
+    /// The cached verdict of the policies; empty if there is none.
+    pub verdict: CtVerdict,
+    /// The backend's row, or the outgoing interface.
+    pub cache: CtCache,
+    /// TCP's acknowledgment numbers, or UDP's socket.
+    pub transport: CtTransport,
     /// Indexes into [`CtCounts::owners`]: a group, such as a namespace, and its member.
     pub owners: [u16; 2],
 }
@@ -263,7 +346,7 @@ pub const CT_COUNTERS: usize = 8_192;
 pub struct CtCounts {
     /// Rows in use.
     pub used: i32,
-    /// Connections with [`CT_CHARGED`]: all that are not closed.
+    /// Connections with [`CtStatusFlags::CHARGED`]: all that are not closed.
     pub charged: i32,
     /// The same by owner.
     pub owners: [i32; CT_COUNTERS],

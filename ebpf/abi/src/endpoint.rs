@@ -1,7 +1,27 @@
 //! Endpoints: local pods, which programs reach without the host stack.
 
+use crate::flags::flags;
+
 /// A MAC address.
 pub type Mac = [u8; 6];
+
+flags! {
+    /// Flags of [`Endpoint::flags`]. They also describe the node as a subject of policies.
+    pub struct EndpointFlags: u32 {
+        /// An ingress policy selects the endpoint.
+        const INGRESS_POLICY = 1 << 0;
+        /// An egress policy selects the endpoint.
+        const EGRESS_POLICY = 1 << 1;
+        /// The end is a Service's frontend, which opens no connection. Only the host firewall sets
+        /// this, and it is never stored in a map.
+        const FRONTEND = 1 << 16;
+    }
+}
+
+impl EndpointFlags {
+    /// Both directions in which policies may select an endpoint.
+    pub const POLICY: Self = Self::INGRESS_POLICY.union(Self::EGRESS_POLICY);
+}
 
 /// Value of `ENDPOINTS`, whose key is an [`crate::Ip`]. A pod with addresses of both families has
 /// two rows with the same value.
@@ -16,8 +36,8 @@ pub struct Endpoint {
     pub pod_mac: Mac,
     /// MAC address of the host side.
     pub host_mac: Mac,
-    /// [`crate::EP_INGRESS`] and [`crate::EP_EGRESS`].
-    pub flags: u32,
+    /// The directions in which policies select it.
+    pub flags: EndpointFlags,
     /// Id of the pod's network namespace in the node's (`ip netns list-id`), plus 1; 0 if it is
     /// unknown.
     pub netns: u32,

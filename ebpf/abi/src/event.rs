@@ -1,18 +1,45 @@
 //! Flow events, which programs emit while a watcher is active, and the flow history.
 
+use crate::flags::flags;
 use crate::{Be16, Ip, Metric};
 
-/// Verdict of [`FlowEvent::verdict`]: the connection was established, or the flow was translated.
-pub const FLOW_FORWARDED: u8 = 1 << 0;
-/// Verdict of [`FlowEvent::verdict`]: the client got an error, a RST or an ICMP error.
-pub const FLOW_REFUSED: u8 = 1 << 1;
-/// Verdict of [`FlowEvent::verdict`]: the packet was dropped.
-pub const FLOW_DROPPED: u8 = 1 << 2;
-/// Verdict of [`FlowEvent::verdict`]: a trace event for a socket call, or for a packet that opens
-/// or accepts a connection. Processing continues.
-pub const FLOW_DECIDED: u8 = 1 << 3;
-/// Verdict of [`FlowEvent::verdict`]: the connection passed, but policies in audit mode deny it.
-pub const FLOW_AUDITED: u8 = 1 << 4;
+flags! {
+    /// What happened to a flow. An event has exactly one of these flags.
+    pub struct FlowVerdict: u8 {
+        /// The connection was established, or the flow was translated.
+        const FORWARDED = 1 << 0;
+        /// The client got an error, a RST or an ICMP error.
+        const REFUSED = 1 << 1;
+        /// The packet was dropped.
+        const DROPPED = 1 << 2;
+        /// A trace event for a socket call, or for a packet that opens or accepts a connection.
+        /// Processing continues.
+        const DECIDED = 1 << 3;
+        /// The connection passed, but policies in audit mode deny it.
+        const AUDITED = 1 << 4;
+        /// The packet waits for its Service to wake. Only the daemon reports this.
+        const WAITING = 1 << 7;
+    }
+}
+
+/// The verdicts that a watcher asks for.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WatchedVerdicts(u32);
+
+impl WatchedVerdicts {
+    /// The verdicts as flags.
+    #[inline(always)]
+    pub const fn get(self) -> FlowVerdict {
+        FlowVerdict(self.0 as u8)
+    }
+}
+
+impl From<FlowVerdict> for WatchedVerdicts {
+    fn from(verdicts: FlowVerdict) -> Self {
+        Self(verdicts.bits().into())
+    }
+}
 
 /// Reason of [`FlowEvent::reason`]: the service IP does not expose this port.
 pub const REASON_UNKNOWN_PORT: u32 = 1_000;
@@ -61,8 +88,8 @@ pub struct FlowEvent {
     pub service_port: Be16,
     /// IANA protocol number.
     pub proto: u8,
-    /// `FLOW_*`
-    pub verdict: u8,
+    /// What happened.
+    pub verdict: FlowVerdict,
     /// Bitmask of the matching rows of `WATCHES`.
     pub watches: u8,
     /// Zero.
@@ -85,8 +112,8 @@ pub struct RecentKey {
     pub port: Be16,
     /// IANA protocol number.
     pub proto: u8,
-    /// `FLOW_*`
-    pub verdict: u8,
+    /// What happened.
+    pub verdict: FlowVerdict,
 }
 
 /// Value of `RECENT`.
@@ -121,8 +148,8 @@ pub struct FlowWatch {
     pub addrs: [Ip; 2],
     /// Service ids. If the first is 0, every flow matches, with or without a service.
     pub services: [u32; WATCHED_SERVICES_MAX],
-    /// Bitmask of verdicts; 0 if the row is free.
-    pub verdicts: u32,
+    /// Empty if the row is free.
+    pub verdicts: WatchedVerdicts,
     /// Port of the destination or of the service; 0 is any.
     pub port: Be16,
     /// Zero.

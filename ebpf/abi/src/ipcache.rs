@@ -1,13 +1,22 @@
 //! The IP cache: maps cluster prefixes to nodes.
 
 use crate::Ip;
+use crate::flags::flags;
 
-/// Flag of [`Remote::flags`]: the prefix contains pod addresses.
-pub const REMOTE_PODS: u32 = 1 << 0;
-/// Flag of [`Remote::flags`]: the prefix is a node address.
-pub const REMOTE_NODE: u32 = 1 << 1;
-/// Flag of [`Remote::flags`]: the prefix is reached through the tunnel.
-pub const REMOTE_TUNNEL: u32 = 1 << 2;
+flags! {
+    /// Flags of [`Remote::flags`].
+    pub struct RemoteFlags: u32 {
+        /// The prefix contains pod addresses.
+        const PODS = 1 << 0;
+        /// The prefix is a node address.
+        const NODE = 1 << 1;
+        /// The prefix is reached through the tunnel.
+        const TUNNEL = 1 << 2;
+        /// The address is in some prefix, even one without other flags. Programs add this to the
+        /// result of a lookup, and it is never stored in the map.
+        const IN_CLUSTER = 1 << 16;
+    }
+}
 
 /// Default UDP port of the tunnel: the Linux default for VXLAN.
 pub const TUNNEL_PORT: u16 = 8472;
@@ -33,8 +42,8 @@ pub struct PrefixKey {
 pub struct Remote {
     /// The node that owns the prefix (the tunnel endpoint). [`Ip::NONE`] for configured prefixes.
     pub node: Ip,
-    /// `REMOTE_*` flags.
-    pub flags: u32,
+    /// What the prefix contains, and how it is reached.
+    pub flags: RemoteFlags,
     /// Id of the node, a key of `NAMES`; 0 is none.
     pub id: u32,
 }

@@ -15,6 +15,7 @@ mod conntrack;
 mod domain;
 mod endpoint;
 mod event;
+mod flags;
 mod ip;
 mod ipcache;
 mod kernel;
@@ -35,32 +36,26 @@ mod traffic;
 pub use affinity::{Affinity, AffinityKey};
 pub use announce::{Announced, AnnouncedKey, Egress};
 pub use balance::{Attempt, BackendKey};
+pub use bitflags::Flags;
 pub use capture::{Capture, PacketHeader, SNAP_LEN_MAX, Stage, TcProgram};
 pub use config::{
-    CONFIG_CUSTOM_ROUTING, CONFIG_DEBUG, CONFIG_DETACHED, CONFIG_DRAINING, CONFIG_EGRESS,
-    CONFIG_ENCRYPTED, CONFIG_FOLLOWED, CONFIG_FOREIGN, CONFIG_INHERITS, CONFIG_JOINING,
-    CONFIG_MASQUERADE, CONFIG_METERED, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONFIG_WATCHED,
-    Config, Interface, NODE_OWN, NODE_POD, NODE_SECONDARY, is_daemon_thread,
+    Config, ConfigFlags, Interface, NODE_OWN, NODE_POD, NODE_SECONDARY, is_daemon_thread,
 };
 pub use conntrack::{
-    CT_ALLOWED, CT_BY_SERVER, CT_CHAINED, CT_CHARGED, CT_COUNTED, CT_COUNTERS, CT_DENIED, CT_ENDED,
-    CT_METERED, CT_ONE_WAY, CT_PICKED_UP, CT_REPLY, CT_SNAT, CT_SWEEP_ROWS, CT_TICK_BITS, CtCounts,
-    CtEntry, CtImport, CtKind, CtRow, CtState, CtStatus, CtSweep, CtTimeouts, FragmentKey,
-    FragmentPorts, Tuple, ZONE_FOREIGN, ZONE_NODE,
+    CT_COUNTERS, CT_SWEEP_ROWS, CT_TICK_BITS, CtCache, CtCounts, CtEntry, CtEntryFlags, CtImport,
+    CtKind, CtRow, CtState, CtStatus, CtStatusFlags, CtSweep, CtTimeouts, CtTransport, CtVerdict,
+    FragmentKey, FragmentPorts, Tuple, ZONE_FOREIGN, ZONE_NODE,
 };
 pub use domain::{RESOLVED_PATTERNS_MAX, Resolved, ResolvedKey};
-pub use endpoint::{Endpoint, Mac, PodNetns};
+pub use endpoint::{Endpoint, EndpointFlags, Mac, PodNetns};
 pub use event::{
-    FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowWatch,
-    REASON_ALLOWED, REASON_PORT_UNREACHABLE, REASON_RESET, REASON_UNANSWERED,
-    REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, RECENT_GAP_ROW, RECENT_PER_MINUTE_MAX, Recent,
-    RecentKey, WATCHED_SERVICES_MAX, WATCHES_MAX, reason_name,
+    FlowEvent, FlowVerdict, FlowWatch, REASON_ALLOWED, REASON_PORT_UNREACHABLE, REASON_RESET,
+    REASON_UNANSWERED, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, RECENT_GAP_ROW,
+    RECENT_PER_MINUTE_MAX, Recent, RecentKey, WATCHED_SERVICES_MAX, WATCHES_MAX, WatchedVerdicts,
+    reason_name,
 };
 pub use ip::Ip;
-pub use ipcache::{
-    OVERLAY_VNI, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote, TUNNEL_MAC,
-    TUNNEL_PORT,
-};
+pub use ipcache::{OVERLAY_VNI, PrefixKey, Remote, RemoteFlags, TUNNEL_MAC, TUNNEL_PORT};
 pub use kernel::{
     KERNEL_EVENTS_PER_SECOND_MAX, KERNEL_LISTEN_OVERFLOW, KERNEL_REASONS, KernelLayout,
     REASON_KERNEL,
@@ -77,29 +72,24 @@ pub use map::{
 pub use metric::{Counter, Metric};
 pub use name::{NAME_ENDPOINT, NAME_LEN_MAX, NAME_NODE, NAME_POLICY, NAME_SERVICE, Name, NameKey};
 pub use net::{Be16, Ip4, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
-pub use origin::{Origin, PARKING_PORT, SOCK_COUNTED, SockOrigin, UdpOriginKey};
+pub use origin::{
+    Origin, PARKING_PORT, SockFlags, SockOrigin, SockTransport, TcpConnect, UdpOriginKey,
+};
 pub use policy::{
     ACTION_ACCEPT, ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BlockKey,
-    BlockPrefix, EP_EGRESS, EP_INGRESS, PEER_ANY_POD, PEER_ANYONE, PEER_OTHER_NODES,
-    PEER_UNKNOWN_POD, POLICY_AUDIT, POLICY_BITS, POLICY_BITS_PEER, POLICY_BITS_PROTO,
-    POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow,
-    PolicyRule, SUBJECT_NODE, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT, TIER_NETWORK_POLICY,
-    Versioned,
+    BlockPrefix, PEER_ANY_POD, PEER_ANYONE, PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY_AUDIT,
+    POLICY_BITS, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer,
+    PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, SUBJECT_NODE, TIER_ADMIN,
+    TIER_BASELINE, TIER_DEFAULT, TIER_NETWORK_POLICY, Versioned,
 };
 pub use port_range::{PortKey, PortPrefix, RangeTarget};
 pub use route::{RouteKey, RoutePrefix};
 pub use sealed::Sealed;
 pub use service::{
-    BACKEND_REFUSED, BACKEND_STANDBY, BACKEND_STATE, BACKEND_TERMINATING, BACKEND_TIER_SHIFT,
-    BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow, SCOPE_EXTERNAL, SCOPE_INTERNAL,
-    SVC_ADDRESS, SVC_DSR, SVC_EXTERNAL, SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_MAGLEV,
-    SVC_NODE_PORT, SVC_PORT_RANGE, SVC_REMOTE_ONLY, SVC_RESET, SVC_ROUND_ROBIN, SVC_SOURCE_HASH,
-    SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
+    Backend, BackendFlags, MaglevRow, SCOPE_EXTERNAL, SCOPE_INTERNAL, Source, SourcePrefix, Svc,
+    SvcFlags, SvcKey,
 };
-pub use sleep::{
-    CT_SLEEPS, SOCK_SLEEPS, SVC_ASLEEP, SVC_DRAINING, SVC_SLEEPS, WAITING_FRAME_LEN_MAX,
-    WAITING_PER_TICK_MAX, WaitingHeader, last_used_row,
-};
+pub use sleep::{WAITING_FRAME_LEN_MAX, WAITING_PER_TICK_MAX, WaitingHeader, last_used_row};
 pub use stats::{LATENCY_BUCKETS, RuleKey, ServiceStats, latency_floor_us};
 pub use traffic::{OWNER_OUTSIDE, TrafficBytes, TrafficKey};
 

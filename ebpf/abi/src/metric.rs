@@ -91,7 +91,7 @@ pub enum Metric {
     /// A flow event was lost because watchers read too slowly.
     FlowEventLost = 81,
     /// An ARP request or a neighbour solicitation for an announced address was answered.
-    NeighbourReply = 82,
+    NeighborReply = 82,
     /// A fragment came before the first one of its datagram, and was held until that arrives.
     FragmentHeld = 83,
     /// A connection passed that policies in audit mode deny.
@@ -158,7 +158,7 @@ impl Metric {
         Self::DsrForward,
         Self::PolicyLookup,
         Self::FlowEventLost,
-        Self::NeighbourReply,
+        Self::NeighborReply,
         Self::FragmentHeld,
         Self::PolicyAudited,
         Self::FlowNotKept,
@@ -215,7 +215,7 @@ impl Metric {
             Self::DsrForward => "dsr_forward",
             Self::PolicyLookup => "policy_lookup",
             Self::FlowEventLost => "flow_event_lost",
-            Self::NeighbourReply => "neighbour_reply",
+            Self::NeighborReply => "neighbour_reply",
             Self::FragmentHeld => "fragment_held",
             Self::PolicyAudited => "policy_audited",
             Self::FlowNotKept => "flow_not_kept",

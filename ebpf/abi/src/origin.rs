@@ -1,13 +1,65 @@
 //! Original destinations of translated sockets, which `getpeername` and `recvmsg` report.
 
+use crate::flags::{flags, word_union};
 use crate::{Be16, Ip};
 
 /// The discard port (RFC 863). A UDP socket whose service has no backend is connected to this port
 /// of the node, until the daemon reconnects it (ADR 298).
 pub const PARKING_PORT: Be16 = Be16::new(9);
 
-/// Bit of [`SockOrigin::row`] for TCP: the connection counts in `CONNECTIONS`.
-pub const SOCK_COUNTED: u32 = 1;
+flags! {
+    /// Flags of a [`TcpConnect`].
+    pub struct SockFlags: u8 {
+        /// The connection counts in `CONNECTIONS`.
+        const COUNTED = 1 << 0;
+        /// The connection's service has [`crate::SvcFlags::SLEEPS`].
+        const SLEEPS = 1 << 1;
+    }
+}
+
+/// The latest `connect` of a TCP socket: the low 32 bits of the monotonic clock in microseconds,
+/// with [`SockFlags`] in place of the lowest bits.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TcpConnect(u32);
+
+impl TcpConnect {
+    const FLAGS: u32 = SockFlags::all().bits() as u32;
+
+    /// A call at the time `now_us`.
+    #[inline(always)]
+    pub const fn new(now_us: u32, flags: SockFlags) -> Self {
+        Self(now_us & !Self::FLAGS | flags.bits() as u32)
+    }
+
+    /// Microseconds since the call.
+    #[inline(always)]
+    pub const fn age_us(self, now_us: u32) -> u32 {
+        now_us.wrapping_sub(self.0 & !Self::FLAGS)
+    }
+
+    /// The flags.
+    #[inline(always)]
+    pub const fn flags(self) -> SockFlags {
+        SockFlags((self.0 & Self::FLAGS) as u8)
+    }
+
+    /// Clears flags.
+    #[inline(always)]
+    pub const fn remove(&mut self, flags: SockFlags) {
+        self.0 &= !(flags.bits() as u32);
+    }
+}
+
+word_union! {
+    /// State of a translated socket. The socket's protocol selects the member.
+    pub union SockTransport {
+        /// For UDP: the last known row of the backend in `BACKENDS`.
+        row: u32 => of_row, row_mut;
+        /// For TCP: when the latest connection began, and its flags.
+        connect: TcpConnect => of_connect, connect_mut;
+    }
+}
 
 /// Value of `SOCK_ORIGIN`, the storage of a socket: its latest translation.
 #[repr(C)]
@@ -23,10 +75,8 @@ pub struct SockOrigin {
     pub backend_port: Be16,
     /// The service.
     pub service: u32,
-    /// UDP: last known row of the backend. TCP: when the latest connection began, in microseconds
-    /// of the monotonic clock, of which these are the low 32 bits. The lowest are [`SOCK_COUNTED`]
-    /// and [`crate::SOCK_SLEEPS`].
-    pub row: u32,
+    /// UDP's backend row, or the time of TCP's call.
+    pub transport: SockTransport,
 }
 
 /// Key of `UDP_ORIGIN`. An unconnected socket may talk to several services. Each of its earlier

@@ -2,11 +2,6 @@
 
 use crate::{Be16, Ip};
 
-/// Flag of [`crate::Endpoint::flags`]: an ingress policy selects the endpoint.
-pub const EP_INGRESS: u32 = 1 << 0;
-/// Flag of [`crate::Endpoint::flags`]: an egress policy selects the endpoint.
-pub const EP_EGRESS: u32 = 1 << 1;
-
 /// Peer of [`PolicyKey::peer`]: every address.
 pub const PEER_ANYONE: u32 = 0;
 /// Peer of [`PolicyKey::peer`]: every pod.

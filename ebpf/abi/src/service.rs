@@ -1,5 +1,6 @@
 //! The load-balancer tables: services in a hash, their backends in ranges of an array.
 
+use crate::flags::flags;
 use crate::{Be16, Ip};
 
 /// Scope of callers outside the cluster (external traffic policy).
@@ -9,60 +10,92 @@ pub const SCOPE_INTERNAL: u8 = 1;
 /// Scope of [`SvcKey::external_address`].
 const SCOPE_TRANSIT: u8 = 2;
 
-/// Flag of [`Svc::flags`]: the frontend is a node port.
-pub const SVC_NODE_PORT: u32 = 1 << 0;
-/// Flag of [`Svc::flags`]: the frontend is an external IP or load balancer IP, open to clients
-/// outside the cluster.
-pub const SVC_EXTERNAL: u32 = 1 << 1;
-/// Flag of [`Svc::flags`]: this list is for clients outside the cluster. Those inside have another
-/// one, at [`SCOPE_INTERNAL`].
-pub const SVC_TWO_SCOPES: u32 = 1 << 2;
-/// Flag of [`Svc::flags`]: the entry covers a whole address, at port 0 and protocol 0. Packets to
-/// ports that no service has are rejected.
-pub const SVC_ADDRESS: u32 = 1 << 3;
-/// Flag of [`Svc::flags`]: all backends are on other nodes, and the traffic policy is `Local`.
-/// Packets are dropped instead of rejected.
-pub const SVC_REMOTE_ONLY: u32 = 1 << 4;
-/// Flag of [`Svc::flags`]: only clients with a prefix in `SOURCES` may use it.
-pub const SVC_SOURCES: u32 = 1 << 5;
-/// Flag of [`Svc::flags`]: TCP connections are reset when their backend is removed. Only the daemon
-/// reads it, after a restart.
-pub const SVC_RESET: u32 = 1 << 6;
-/// Flag of [`Svc::flags`]: the service has a port range, so its connections may have any port of a
-/// backend. Only the daemon reads it.
-pub const SVC_PORT_RANGE: u32 = 1 << 16;
-/// Flag of [`Svc::flags`]: direct server return. Packets from outside go unchanged to the node of
-/// their backend, which answers the client.
-pub const SVC_DSR: u32 = 1 << 7;
-/// Flag of [`Svc::flags`]: an external flow's backend is chosen by its hash. A service has at most
-/// one of this flag and the next three. With none, backends are chosen at random.
-pub const SVC_MAGLEV: u32 = 1 << 8;
-/// Flag of [`Svc::flags`]: the backend is chosen by the hash of the client, without its port.
-pub const SVC_SOURCE_HASH: u32 = 1 << 9;
-/// Flag of [`Svc::flags`]: round robin, with its position in `ROUND_ROBIN`.
-pub const SVC_ROUND_ROBIN: u32 = 1 << 10;
-/// Flag of [`Svc::flags`]: the less loaded of two backends is chosen, by `CONNECTIONS`.
-pub const SVC_LEAST_CONNECTIONS: u32 = 1 << 11;
-/// Flag of [`Svc::flags`]: the frontend is from `spec.externalIPs`. It does not apply to the
-/// daemons' connections, or to packets for a socket of the host.
-pub const SVC_EXTERNAL_IP: u32 = 1 << 12;
+flags! {
+    /// Flags of [`Svc::flags`].
+    pub struct SvcFlags: u32 {
+        /// The frontend is a node port.
+        const NODE_PORT = 1 << 0;
+        /// The frontend is an external IP or load balancer IP, open to clients outside the cluster.
+        const EXTERNAL = 1 << 1;
+        /// This list is for clients outside the cluster. Those inside have another one, at
+        /// [`SCOPE_INTERNAL`].
+        const TWO_SCOPES = 1 << 2;
+        /// The entry covers a whole address, at port 0 and protocol 0. Packets to ports that no
+        /// service has are rejected.
+        const ADDRESS = 1 << 3;
+        /// All backends are on other nodes, and the traffic policy is `Local`. Packets are dropped
+        /// instead of rejected.
+        const REMOTE_ONLY = 1 << 4;
+        /// Only clients with a prefix in `SOURCES` may use it.
+        const SOURCES = 1 << 5;
+        /// TCP connections are reset when their backend is removed. Only the daemon reads it, after
+        /// a restart.
+        const RESET = 1 << 6;
+        /// Direct server return. Packets from outside go unchanged to the node of their backend,
+        /// which answers the client.
+        const DSR = 1 << 7;
+        /// An external flow's backend is chosen by its hash. A service has at most one of this flag
+        /// and the next three. With none, backends are chosen at random.
+        const MAGLEV = 1 << 8;
+        /// The backend is chosen by the hash of the client, without its port.
+        const SOURCE_HASH = 1 << 9;
+        /// Round robin, with its position in `ROUND_ROBIN`.
+        const ROUND_ROBIN = 1 << 10;
+        /// The less loaded of two backends is chosen, by `CONNECTIONS`.
+        const LEAST_CONNECTIONS = 1 << 11;
+        /// The frontend is from `spec.externalIPs`. It does not apply to the daemons' connections,
+        /// or to packets for a socket of the host.
+        const EXTERNAL_IP = 1 << 12;
+        /// The service scales to zero. Its use is recorded in `LAST_USED`, and new connections wait
+        /// while it has no backend.
+        const SLEEPS = 1 << 13;
+        /// With [`SvcFlags::SLEEPS`]: all new connections wait.
+        const DRAINING = 1 << 14;
+        /// With [`SvcFlags::SLEEPS`]: new connections wait for an active backend.
+        const ASLEEP = 1 << 15;
+        /// The service has a port range, so its connections may have any port of a backend. Only
+        /// the daemon reads it.
+        const PORT_RANGE = 1 << 16;
+    }
+}
 
-/// Flag of [`Backend::flags`]: the backend is terminating and still serves. It comes after the
-/// active ones.
-pub const BACKEND_TERMINATING: u8 = 1 << 0;
-/// Flag of [`Backend::flags`]: the backend is ejected, because it refuses connections. Programs
-/// treat an ejected backend like a terminating one, and read none of these flags.
-pub const BACKEND_REFUSED: u8 = 1 << 1;
-/// Flag of [`Backend::flags`]: the backend is ejected, because it does not answer.
-pub const BACKEND_UNANSWERED: u8 = 1 << 2;
-/// Flag of [`Backend::flags`]: the backend is ejected, because its node does not answer.
-pub const BACKEND_UNREACHABLE: u8 = 1 << 3;
-/// Flag of [`Backend::flags`]: the backend is healthy, but the node does not need its tier.
-pub const BACKEND_STANDBY: u8 = 1 << 4;
-/// The bits of [`Backend::flags`] that are zero for an active backend.
-pub const BACKEND_STATE: u8 = (1 << BACKEND_TIER_SHIFT) - 1;
-/// The bits of [`Backend::flags`] from this one on are the backend's tier, from 1; 0 is none.
-pub const BACKEND_TIER_SHIFT: u8 = 5;
+flags! {
+    /// Flags of [`Backend::flags`]: why a backend is not active. The three bits above them are its
+    /// [tier](BackendFlags::tier).
+    pub struct BackendFlags: u8 {
+        /// The backend is terminating and still serves. It comes after the active ones.
+        const TERMINATING = 1 << 0;
+        /// The backend is ejected, because it refuses connections. Programs treat an ejected
+        /// backend like a terminating one, and read none of these flags.
+        const REFUSED = 1 << 1;
+        /// The backend is ejected, because it does not answer.
+        const UNANSWERED = 1 << 2;
+        /// The backend is ejected, because its node does not answer.
+        const UNREACHABLE = 1 << 3;
+        /// The backend is healthy, but the node does not need its tier.
+        const STANDBY = 1 << 4;
+    }
+}
+
+impl BackendFlags {
+    const TIER_SHIFT: u32 = 5;
+
+    /// Whether the backend gets new connections.
+    pub const fn is_active(self) -> bool {
+        !self.intersects(Self::all())
+    }
+
+    /// The backend's tier, from 1 to 7; 0 is none.
+    pub const fn tier(self) -> u8 {
+        self.0 >> Self::TIER_SHIFT
+    }
+
+    /// The same flags with another [tier](BackendFlags::tier).
+    #[must_use]
+    pub const fn with_tier(self, tier: u8) -> Self {
+        Self(self.0 & Self::all().0 | tier << Self::TIER_SHIFT)
+    }
+}
 
 /// Key of `SVC`. A node port has the address [`Ip::ANY_V4`] or [`Ip::NONE`].
 #[repr(C)]
@@ -108,8 +141,8 @@ impl SvcKey {
 pub struct Svc {
     /// Id of the service. Its backends have the same.
     pub service: u32,
-    /// `SVC_*` flags.
-    pub flags: u32,
+    /// The kind of frontend, and the options of its service.
+    pub flags: SvcFlags,
     /// First row of the range.
     pub base: u32,
     /// Number of active backends, which come first in the range.
@@ -154,8 +187,8 @@ pub struct Backend {
     pub port: Be16,
     /// IANA protocol number.
     pub proto: u8,
-    /// `BACKEND_*` flags.
-    pub flags: u8,
+    /// State and tier.
+    pub flags: BackendFlags,
     /// Id of the service that the row belongs to; 0 if it is free. If it differs from what a reader
     /// expects, the row was reused meanwhile.
     pub service: u32,

@@ -1,18 +1,6 @@
 //! Connections that wait for a Service to wake (ADR 353).
 
-use crate::{Ip, Ip4, Svc, SvcKey, Tuple};
-
-/// Flag of [`Svc::flags`]: the service scales to zero. Its use is recorded in `LAST_USED`, and new
-/// connections wait while it has no backend.
-pub const SVC_SLEEPS: u32 = 1 << 13;
-/// Flag of [`Svc::flags`], with [`SVC_SLEEPS`]: all new connections wait.
-pub const SVC_DRAINING: u32 = 1 << 14;
-/// Flag of [`Svc::flags`], with [`SVC_SLEEPS`]: new connections wait for an active backend.
-pub const SVC_ASLEEP: u32 = 1 << 15;
-/// Flag of [`crate::CtEntry::flags`]: the connection's service has [`SVC_SLEEPS`].
-pub const CT_SLEEPS: u8 = 1 << 7;
-/// The same as a bit of [`crate::SockOrigin::row`], for TCP.
-pub const SOCK_SLEEPS: u32 = 1 << 1;
+use crate::{Ip, Ip4, Svc, SvcFlags, SvcKey, Tuple};
 
 /// Bytes of a frame that waits for a Service to wake. A larger or fragmented datagram wakes the
 /// Service, and is lost.
@@ -48,8 +36,10 @@ impl Svc {
     /// Whether a new connection waits.
     #[inline(always)]
     pub const fn makes_wait(&self) -> bool {
-        let has_none = self.active == 0 && (self.terminating == 0 || self.flags & SVC_ASLEEP != 0);
-        self.flags & SVC_SLEEPS != 0 && (has_none || self.flags & SVC_DRAINING != 0)
+        let is_asleep = self.flags.contains(SvcFlags::ASLEEP);
+        let has_none = self.active == 0 && (self.terminating == 0 || is_asleep);
+        self.flags.contains(SvcFlags::SLEEPS)
+            && (has_none || self.flags.contains(SvcFlags::DRAINING))
     }
 }
 

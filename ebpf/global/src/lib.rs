@@ -8,8 +8,8 @@ use syn::{FnArg, ItemFn, Pat, ReturnType, Type, parse_macro_input};
 /// call.
 ///
 /// The kernel takes only the context, numbers, and pointers that may be null, and wants a number
-/// back. This attribute converts `Skb`, references and `Step`. The name must be unique, each
-/// argument must be used, and zero must be a valid result.
+/// back. This attribute converts `Skb`, references, typed flags and `Step`. The name must be
+/// unique, each argument must be used, and zero must be a valid result.
 #[proc_macro_attribute]
 pub fn global(_: TokenStream, item: TokenStream) -> TokenStream {
     let ItemFn {
@@ -48,6 +48,11 @@ pub fn global(_: TokenStream, item: TokenStream) -> TokenStream {
                 quote!(#name.raw()),
                 quote!(Skb::new(#name)),
             ),
+            ty if is_flags(ty) => (
+                quote!(<#ty as skep_abi::Flags>::Bits),
+                quote!(#name.bits()),
+                quote!(<#ty>::from_bits_retain(#name)),
+            ),
             ty => (quote!(#ty), quote!(#name), quote!(#name)),
         };
         names.push(name);
@@ -67,6 +72,11 @@ pub fn global(_: TokenStream, item: TokenStream) -> TokenStream {
             quote!(u32),
             quote!(crate::step::encode(#body)),
             quote!(crate::step::decode(#call)),
+        ),
+        ReturnType::Type(_, ty) if is_flags(ty) => (
+            quote!(<#ty as skep_abi::Flags>::Bits),
+            quote!(#body.bits()),
+            quote!(<#ty>::from_bits_retain(#call)),
         ),
         ReturnType::Type(_, ty) => (quote!(#ty), body, call),
     };
@@ -88,4 +98,11 @@ pub fn global(_: TokenStream, item: TokenStream) -> TokenStream {
         }
     }
     .into()
+}
+
+/// Whether a type is one of the ABI's flags. In BTF these are structs, which the kernel refuses as
+/// arguments and results.
+fn is_flags(ty: &Type) -> bool {
+    let name = ty.to_token_stream().to_string();
+    name.ends_with("Flags") || name == "FlowVerdict"
 }

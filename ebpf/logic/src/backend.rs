@@ -6,7 +6,7 @@
 
 use skep_abi::{
     Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, RangeTarget, SCOPE_EXTERNAL,
-    SCOPE_INTERNAL, SVC_LEAST_CONNECTIONS, SVC_ROUND_ROBIN, SVC_TWO_SCOPES, Svc, SvcKey,
+    SCOPE_INTERNAL, Svc, SvcFlags, SvcKey,
 };
 
 use crate::maglev::scale;
@@ -135,7 +135,7 @@ pub fn find<T: Tables>(tables: &T, key: &mut SvcKey, frontend: &mut Svc) -> bool
             return false;
         }
     }
-    frontend.flags & SVC_TWO_SCOPES == 0
+    !frontend.flags.contains(SvcFlags::TWO_SCOPES)
         || !tables.is_inside()
         || find_internal(tables, key, frontend)
 }
@@ -258,7 +258,7 @@ pub fn select<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected) -> Sel
         } else {
             tables.place(frontend)
         };
-        if frontend.flags & SVC_LEAST_CONNECTIONS != 0 {
+        if frontend.flags.contains(SvcFlags::LEAST_CONNECTIONS) {
             offset = tables.less_loaded(frontend, offset);
         }
         picked.row = frontend.base.wrapping_add(offset);
@@ -300,7 +300,10 @@ pub(crate) fn listed(frontend: &Svc) -> u32 {
 /// Whether every usable backend is equally likely, whatever came before.
 #[inline(always)]
 const fn is_uniform(frontend: &Svc) -> bool {
-    frontend.slots == 0 && frontend.flags & (SVC_ROUND_ROBIN | SVC_LEAST_CONNECTIONS) == 0
+    frontend.slots == 0
+        && !frontend
+            .flags
+            .intersects(SvcFlags::ROUND_ROBIN.union(SvcFlags::LEAST_CONNECTIONS))
 }
 
 /// The index of a new connection's backend among the usable ones.
@@ -309,7 +312,7 @@ pub fn place<T: Tables>(tables: &T, frontend: &Svc) -> u32 {
     let count = usable(frontend);
     let has_table = frontend.slots != 0 && frontend.active != 0;
     let len = if has_table { frontend.slots } else { count };
-    let position = if frontend.flags & SVC_ROUND_ROBIN != 0 {
+    let position = if frontend.flags.contains(SvcFlags::ROUND_ROBIN) {
         tables
             .next_round_robin(frontend.service)
             .checked_rem(len)

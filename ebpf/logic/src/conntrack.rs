@@ -1,16 +1,14 @@
 //! The rules of the connection table: states, timeouts, eviction and shares (ADR 327).
 
 use skep_abi::{
-    CT_BY_SERVER, CT_CHARGED, CT_COUNTED, CT_ENDED, CT_ONE_WAY, CT_REPLY, CtState, CtStatus,
-    CtTimeouts, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
+    CtEntryFlags, CtState, CtStatus, CtStatusFlags, CtTimeouts, PROTO_ICMP, PROTO_ICMPV6,
+    PROTO_SCTP, PROTO_TCP, PROTO_UDP,
 };
 
 use crate::flow::{Flow, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN};
 
 /// A UDP flow becomes a stream if it goes on for two seconds after a reply, as in netfilter.
 const STREAM_AFTER_TICKS: i32 = 8;
-/// An end's counter of ticks with unanswered data, and its maximum.
-const IN_VAIN: u8 = 0b11;
 /// How far a RST may be from the other end's last acknowledgement, in units of 64 KiB. A real one
 /// that is further ahead is repeated for the acknowledgements that are still on their way.
 const RST_DISTANCE: u16 = 2;
@@ -30,7 +28,7 @@ pub fn first_status(flow: &Flow, is_reply: bool, now: u32) -> CtStatus {
                 seen: now,
                 serial: 0,
                 state: CtState::CLOSE,
-                flags: 0,
+                flags: CtStatusFlags::empty(),
             };
         }
         PROTO_TCP | PROTO_SCTP => CtState::UNACKNOWLEDGED,
@@ -42,31 +40,34 @@ pub fn first_status(flow: &Flow, is_reply: bool, now: u32) -> CtStatus {
         seen: now,
         serial: 0,
         state,
-        flags: CT_CHARGED | if is_reply { CT_BY_SERVER } else { 0 },
+        flags: CtStatusFlags::CHARGED | CtStatusFlags::BY_SERVER.when(is_reply),
     }
 }
 
 /// The status after a packet. `entry_flags` are those of its direction, and `peer_ack` is the other
 /// end's last acknowledgement. Seeing a packet twice changes nothing.
 #[inline(always)]
-pub fn advance(old: CtStatus, flow: &Flow, entry_flags: u8, peer_ack: u16, now: u32) -> CtStatus {
-    let is_reply = entry_flags & CT_REPLY != 0;
-    let (own, other) = if is_reply { (2, 0) } else { (0, 2) };
-    let mut new = CtStatus {
-        seen: now,
-        flags: old.flags & !(IN_VAIN << other),
-        ..old
-    };
+pub fn advance(
+    old: CtStatus,
+    flow: &Flow,
+    entry_flags: CtEntryFlags,
+    peer_ack: u16,
+    now: u32,
+) -> CtStatus {
+    let is_reply = entry_flags.contains(CtEntryFlags::REPLY);
+    let mut new = CtStatus { seen: now, ..old };
+    new.flags.clear_unanswered(!is_reply);
     if flow.has_data
         && now != old.seen
-        && old.flags >> own & IN_VAIN != IN_VAIN
+        && old.flags.can_count_unanswered(is_reply)
         && is_near(flow.seq, peer_ack, RST_DISTANCE)
     {
-        new.flags += 1 << own;
+        new.flags.count_unanswered(is_reply);
     }
     match old.state {
         CtState::ESTABLISHED
-            if flow.tcp_flags & (TCP_FIN | TCP_RST) | old.flags & CT_ENDED == 0 => {}
+            if flow.tcp_flags & (TCP_FIN | TCP_RST) | (old.flags & CtStatusFlags::ENDED).bits()
+                == 0 => {}
         CtState::UNREPLIED if is_reply => new.state = CtState::REPLIED,
         CtState::REPLIED if idle_ticks(old, now) < STREAM_AFTER_TICKS => new.seen = old.seen,
         CtState::REPLIED => new.state = CtState::STREAM,
@@ -99,7 +100,7 @@ const fn is_near(number: u16, known: u16, ahead: u16) -> bool {
     known == 0 || number.wrapping_sub(known).wrapping_add(RST_DISTANCE) <= ahead + RST_DISTANCE
 }
 
-/// Records a packet in [`skep_abi::CtRow::acks`], and returns the other end's number. `None` for an
+/// Records a packet in [`skep_abi::CtTransport::acks`], and returns the other end's number. `None` for an
 /// ACK from a client that has not seen the SYN-ACK, which must not complete the handshake.
 #[inline(always)]
 pub fn note_ack(
@@ -126,22 +127,25 @@ pub fn note_ack(
 }
 
 #[inline(always)]
-fn advance_tcp(status: &mut CtStatus, tcp_flags: u8, entry_flags: u8) {
-    let is_reply = entry_flags & CT_REPLY != 0;
-    let is_one_way = entry_flags & CT_ONE_WAY != 0;
-    let is_other_end = is_reply != (status.flags & CT_BY_SERVER != 0);
+fn advance_tcp(status: &mut CtStatus, tcp_flags: u8, entry_flags: CtEntryFlags) {
+    let is_reply = entry_flags.contains(CtEntryFlags::REPLY);
+    let is_one_way = entry_flags.contains(CtEntryFlags::ONE_WAY);
+    let is_other_end = is_reply != (status.flags.contains(CtStatusFlags::BY_SERVER));
     let has = |flag| tcp_flags & flag != 0;
     status.state = match status.state {
         // A closed connection is not charged, so it must never come back.
         state @ (CtState::CLOSE | CtState::TIME_WAIT) => state,
-        _ if has(TCP_RST) || (status.flags & CT_ENDED != 0 && !is_reply) => CtState::CLOSE,
+        _ if has(TCP_RST) || (status.flags.contains(CtStatusFlags::ENDED) && !is_reply) => {
+            CtState::CLOSE
+        }
         _ if is_one_way && has(TCP_FIN) => CtState::TIME_WAIT,
         _ if is_one_way && has(TCP_ACK) => CtState::ONE_WAY,
         CtState::SYN_SENT if is_reply && has(TCP_SYN) => CtState::SYN_RECV,
         state @ CtState::SYN_SENT => state,
         state @ CtState::UNACKNOWLEDGED if !is_other_end => state,
         CtState::SYN_RECV | CtState::UNACKNOWLEDGED | CtState::ESTABLISHED if has(TCP_FIN) => {
-            status.flags = status.flags & !CT_BY_SERVER | if is_reply { CT_BY_SERVER } else { 0 };
+            status.flags.remove(CtStatusFlags::BY_SERVER);
+            status.flags |= CtStatusFlags::BY_SERVER.when(is_reply);
             CtState::FIN_WAIT
         }
         CtState::SYN_RECV if !is_reply && has(TCP_ACK) => CtState::ESTABLISHED,
@@ -156,9 +160,11 @@ fn advance_tcp(status: &mut CtStatus, tcp_flags: u8, entry_flags: u8) {
         state => state,
     };
     if is_closed(status.state) {
-        status.flags &= !(CT_CHARGED | CT_COUNTED);
+        status
+            .flags
+            .remove(CtStatusFlags::CHARGED | CtStatusFlags::COUNTED);
     } else if status.state == CtState::FIN_WAIT {
-        status.flags &= !CT_COUNTED;
+        status.flags.remove(CtStatusFlags::COUNTED);
     }
 }
 
@@ -172,8 +178,7 @@ const fn idle_ticks(status: CtStatus, now: u32) -> i32 {
 /// answers has a shorter timeout, because its sender will give up without a FIN.
 #[inline(always)]
 pub fn ticks_left(status: CtStatus, timeouts: &CtTimeouts, now: u32) -> i32 {
-    let is_unanswered = status.flags & status.flags >> 1 & 0b0101 != 0;
-    let state = if status.state == CtState::ESTABLISHED && is_unanswered {
+    let state = if status.state == CtState::ESTABLISHED && status.flags.is_unanswered() {
         CtState::UNACKNOWLEDGED
     } else {
         status.state
@@ -196,7 +201,9 @@ pub fn is_closed(state: CtState) -> bool {
 /// Whether a SYN is for a new connection with the same tuple.
 #[inline(always)]
 pub fn is_reopenable(status: CtStatus) -> bool {
-    is_closed(status.state) || status.state == CtState::LAST_ACK || status.flags & CT_ENDED != 0
+    is_closed(status.state)
+        || status.state == CtState::LAST_ACK
+        || status.flags.contains(CtStatusFlags::ENDED)
 }
 
 /// Whether the connection is not established, and may be evicted if there is no other room.

@@ -47,7 +47,7 @@ pub struct Flow {
     pub opens: bool,
     /// Whether it is a TCP segment with data.
     pub has_data: bool,
-    /// TCP's sequence number, in the form of [`skep_abi::CtRow::acks`]; 0 for others.
+    /// TCP's sequence number, in the form of [`skep_abi::CtTransport::acks`]; 0 for others.
     pub seq: u16,
     /// The same for its acknowledgement number.
     pub ack: u16,

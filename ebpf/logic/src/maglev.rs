@@ -1,6 +1,6 @@
 //! The hashes for Maglev tables, which give the same backend on every node.
 
-use skep_abi::{Be16, Config, Ip, SVC_MAGLEV, SVC_SOURCE_HASH, Svc, SvcKey};
+use skep_abi::{Be16, Config, Ip, Svc, SvcFlags, SvcKey};
 
 /// The fraction of the golden ratio, which is odd.
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -30,20 +30,14 @@ pub fn flow_hash(key: &SvcKey, client: &Ip, port: Be16) -> u32 {
 /// Whether a client's backend is chosen by a hash. `inside` is for clients inside the cluster.
 #[inline(always)]
 pub const fn is_hashed(frontend: &Svc, inside: bool) -> bool {
-    frontend.slots != 0
-        && frontend.flags
-            & if inside {
-                SVC_SOURCE_HASH
-            } else {
-                SVC_SOURCE_HASH | SVC_MAGLEV
-            }
-            != 0
+    let hashed = SvcFlags::SOURCE_HASH.union(SvcFlags::MAGLEV.when(!inside));
+    frontend.slots != 0 && frontend.flags.intersects(hashed)
 }
 
 /// The port for [`flow_hash`].
 #[inline(always)]
 pub const fn hashed_port(frontend: &Svc, port: Be16) -> Be16 {
-    if frontend.affinity_timeout_s == 0 && frontend.flags & SVC_SOURCE_HASH == 0 {
+    if frontend.affinity_timeout_s == 0 && !frontend.flags.contains(SvcFlags::SOURCE_HASH) {
         port
     } else {
         Be16::new(0)

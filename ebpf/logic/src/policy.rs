@@ -1,10 +1,9 @@
 //! Network policy: whether the policy tables allow a connection.
 
 use skep_abi::{
-    ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BlockPrefix, EP_EGRESS,
-    EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS,
-    POLICY_INGRESS, Peer, PolicyPrefix, PolicyRow, PolicyRule, RESOLVED_PATTERNS_MAX, SUBJECT_NODE,
-    Tuple, ZONE_NODE,
+    ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BlockPrefix, EndpointFlags, Ip,
+    PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, Peer,
+    PolicyPrefix, PolicyRow, PolicyRule, RESOLVED_PATTERNS_MAX, SUBJECT_NODE, Tuple, ZONE_NODE,
 };
 
 /// Evaluations of a flow that a commit may interrupt before its packet is dropped.
@@ -83,8 +82,8 @@ pub struct Search {
 pub struct End {
     /// [`skep_abi::Endpoint::ifindex`]
     pub ifindex: u32,
-    /// `EP_*` flags.
-    pub flags: u32,
+    /// The directions in which policies select it.
+    pub flags: EndpointFlags,
     /// [`skep_abi::Endpoint::netns`]
     pub netns: u32,
 }
@@ -150,11 +149,13 @@ pub fn evaluate_direction<T: Policies>(
     };
     // Protocols without ports match only all-port rows. An ICMP echo id is not a port.
     (search.row.key.port, search.opener) = (port, opener.ifindex);
-    if opener.flags & EP_EGRESS != 0 && !passes(tables, search, POLICY_EGRESS, from, to) {
+    if opener.flags.contains(EndpointFlags::EGRESS_POLICY)
+        && !passes(tables, search, POLICY_EGRESS, from, to)
+    {
         return Verdict::Egress;
     }
     let by_node = (!as_sent || search.is_from_stack) && tables.is_node(from);
-    if target.flags & EP_INGRESS != 0
+    if target.flags.contains(EndpointFlags::INGRESS_POLICY)
         && !by_node
         && !passes(tables, search, POLICY_INGRESS, to, from)
     {
@@ -249,7 +250,7 @@ fn add_peer<T: Policies>(tables: &T, search: &mut Search, id: u32) {
 /// The direction to report for a flow that is denied.
 #[inline(always)]
 pub const fn denied(dst: &End) -> Verdict {
-    if dst.flags & EP_INGRESS != 0 {
+    if dst.flags.contains(EndpointFlags::INGRESS_POLICY) {
         Verdict::Ingress
     } else {
         Verdict::Egress

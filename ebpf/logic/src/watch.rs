@@ -1,11 +1,11 @@
 //! Event filters and the latency histogram.
 
-use skep_abi::{FLOW_AUDITED, FLOW_DROPPED, FlowEvent, FlowWatch, LATENCY_BUCKETS};
+use skep_abi::{FlowEvent, FlowVerdict, FlowWatch, LATENCY_BUCKETS};
 
 /// Whether an event matches a watcher's filter.
 #[inline(always)]
 pub fn is_wanted(watch: &FlowWatch, event: &FlowEvent) -> bool {
-    if watch.verdicts & u32::from(event.verdict) == 0 {
+    if !watch.verdicts.get().intersects(event.verdict) {
         return false;
     }
     let port = watch.port.to_ne();
@@ -15,7 +15,9 @@ pub fn is_wanted(watch: &FlowWatch, event: &FlowEvent) -> bool {
     // A packet that was translated before it is dropped has no service. The reader tells by its
     // destination.
     let may_be_of_any = event.service == 0
-        && event.verdict & (FLOW_DROPPED | FLOW_AUDITED) != 0
+        && event
+            .verdict
+            .intersects(FlowVerdict::DROPPED | FlowVerdict::AUDITED)
         && event.dst_port.to_ne() != 0;
     if watch.services[0] != 0 && !may_be_of_any && !has_service(watch, event.service) {
         return false;
@@ -58,7 +60,7 @@ pub const fn latency_bucket(latency_us: u32) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use skep_abi::{Be16, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, Ip, Ip4, latency_floor_us};
+    use skep_abi::{Be16, Ip, Ip4, latency_floor_us};
 
     use super::*;
 
@@ -87,11 +89,11 @@ mod tests {
             service: 7,
             dst_port: Be16::new(8080),
             service_port: Be16::new(80),
-            verdict: FLOW_FORWARDED,
+            verdict: FlowVerdict::FORWARDED,
             ..FlowEvent::default()
         };
         let all = FlowWatch {
-            verdicts: u32::from(FLOW_FORWARDED | FLOW_REFUSED),
+            verdicts: (FlowVerdict::FORWARDED | FlowVerdict::REFUSED).into(),
             ..FlowWatch::default()
         };
         let services = |id| {
@@ -104,7 +106,7 @@ mod tests {
             (FlowWatch::default(), false),
             (
                 FlowWatch {
-                    verdicts: u32::from(FLOW_DROPPED),
+                    verdicts: FlowVerdict::DROPPED.into(),
                     ..all
                 },
                 false,
@@ -195,13 +197,13 @@ mod tests {
             &without
         ));
         let dropped = FlowEvent {
-            verdict: FLOW_DROPPED,
+            verdict: FlowVerdict::DROPPED,
             ..without
         };
         assert!(is_wanted(
             &FlowWatch {
                 services: services(7),
-                verdicts: FLOW_DROPPED.into(),
+                verdicts: FlowVerdict::DROPPED.into(),
                 ..all
             },
             &dropped

@@ -4,8 +4,8 @@
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
 use skep_abi::{
-    CtRow, EP_EGRESS, EP_INGRESS, Egress, Endpoint, FlowEvent, Interface, Ip, Metric, SvcKey,
-    TcProgram, Tuple,
+    ConfigFlags, CtRow, Egress, Endpoint, EndpointFlags, FlowEvent, Interface, Ip, Metric,
+    RemoteFlags, SvcKey, TcProgram, Tuple,
 };
 use skep_logic::{Flow, IpHeader, Reply, Search, Selected};
 
@@ -26,8 +26,8 @@ static CONTEXT: PerCpuArray<Context, 2> = PerCpuArray::new();
 pub struct Context {
     /// The numbers of the metrics that were counted, one in each byte, the last lowest.
     pub counted: u64,
-    /// `CONFIG_*` flags.
-    pub flags: u32,
+    /// A copy of [`skep_abi::Config::flags`].
+    pub flags: ConfigFlags,
     /// The tunnel's interface; 0 if there is none.
     pub overlay: u32,
     /// The service to report if the packet is dropped; 0 is none.
@@ -44,7 +44,7 @@ pub struct Context {
     /// The same for the destination.
     pub dst: Endpoint,
     /// [`crate::table::address::remote_flags`] of the destination, where routing depends on them.
-    pub remote: u32,
+    pub remote: RemoteFlags,
     /// The destination's node, if it is behind the tunnel.
     pub node: Ip,
 
@@ -109,10 +109,10 @@ impl Context {
         Some(program(cx))
     }
 
-    /// Whether one of these `CONFIG_*` flags is set.
+    /// Whether one of these flags is set.
     #[inline(always)]
-    pub const fn is_on(&self, flags: u32) -> bool {
-        self.flags & flags != 0
+    pub const fn is_on(&self, flags: ConfigFlags) -> bool {
+        self.flags.intersects(flags)
     }
 
     #[inline(always)]
@@ -128,7 +128,10 @@ impl Context {
     /// Whether a policy selects one of the ends.
     #[inline(always)]
     pub const fn is_enforced(&self) -> bool {
-        (self.src.flags | self.dst.flags) & (EP_INGRESS | EP_EGRESS) != 0
+        self.src
+            .flags
+            .union(self.dst.flags)
+            .intersects(EndpointFlags::POLICY)
     }
 
     /// Whether the packet arrives from another host.

@@ -138,10 +138,10 @@ pub fn config() -> Option<&'static Config> {
     CONFIG.get(0)
 }
 
-/// Whether one of these `CONFIG_*` flags is set.
+/// Whether one of these flags is set.
 #[inline(always)]
-pub fn is_on(flags: u32) -> bool {
-    config().is_some_and(|config| config.flags & flags != 0)
+pub fn is_on(flags: skep_abi::ConfigFlags) -> bool {
+    config().is_some_and(|config| config.flags.intersects(flags))
 }
 
 /// Counts an event without a packet.

@@ -28,11 +28,8 @@ use std::time::{Duration, Instant};
 use nix::fcntl::Flock;
 use parking_lot::{Mutex, RwLock};
 use skep_abi::{
-    ABI_VERSION, BACKENDS, Backend, CONFIG_CUSTOM_ROUTING, CONFIG_DEBUG, CONFIG_DETACHED,
-    CONFIG_DRAINING, CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOREIGN, CONFIG_INHERITS,
-    CONFIG_JOINING, CONFIG_MASQUERADE, CONFIG_METERED, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY,
-    CONNTRACK, Config, CtRow, EP_EGRESS, EP_INGRESS, Ip, MAGLEV, MaglevRow, NAME_SERVICE, NAMES,
-    Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
+    ABI_VERSION, BACKENDS, Backend, CONNTRACK, Config, ConfigFlags, CtRow, EndpointFlags, Ip,
+    MAGLEV, MaglevRow, NAME_SERVICE, NAMES, Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
 };
 use skep_netmodel::{Change, Edit, RemoteSpec, ServiceSpec};
 use skep_tables::{Difference, Full, Limits, Plan, Tables};
@@ -103,8 +100,8 @@ pub(crate) struct State {
     pub(crate) config: Config,
     /// The current external interfaces.
     pub(crate) interfaces: Vec<InterfaceSpec>,
-    /// `EP_*` flags by address. Endpoints may get them before they exist.
-    pub(crate) enforced: HashMap<IpAddr, u32>,
+    /// Flags by address. Endpoints may get them before they exist.
+    pub(crate) enforced: HashMap<IpAddr, EndpointFlags>,
     /// Whether the last write of policy is known to have been completed.
     pub(crate) is_policy_settled: bool,
     /// The prefixes of the last [`Datapath::sync_remotes`].
@@ -295,12 +292,12 @@ impl Datapath {
     /// # Errors
     /// The map cannot be written.
     pub fn set_custom_routing(&self, on: bool) -> Result<(), Error> {
-        self.set_flag(CONFIG_CUSTOM_ROUTING, on)
+        self.set_flag(ConfigFlags::CUSTOM_ROUTING, on)
     }
 
-    fn set_flag(&self, flag: u32, on: bool) -> Result<(), Error> {
+    fn set_flag(&self, flag: ConfigFlags, on: bool) -> Result<(), Error> {
         let mut state = self.state();
-        state.config.flags = state.config.flags & !flag | if on { flag } else { 0 };
+        state.config.flags.set(flag, on);
         self.inspect().maps.config.put(&0, &state.config)
     }
 
@@ -452,7 +449,7 @@ impl Datapath {
         let programs = Programs::load(
             &self.pins,
             &self.sizes,
-            state.config.flags & CONFIG_FOREIGN != 0,
+            state.config.flags.contains(ConfigFlags::FOREIGN),
         )?;
         if state.migration.is_none() {
             self.attach_points.attach(&self.pins, &programs)?;
@@ -534,7 +531,7 @@ impl State {
         };
         let endpoints = maps.endpoints.dump()?.into_iter();
         let enforced = endpoints
-            .map(|(address, endpoint)| (address.into(), endpoint.flags & (EP_INGRESS | EP_EGRESS)))
+            .map(|(address, endpoint)| (address.into(), endpoint.flags & EndpointFlags::POLICY))
             .collect();
         let tables = Tables::restore(limits, &inspector.dump()?);
         let (interfaces, remotes, removed_backends) = Default::default();
@@ -632,45 +629,21 @@ fn write_config(
             .map_or(Ip::NONE, |&one| one.into())
     };
     let current = inspector.maps.config.get(&0)?.unwrap_or_default();
+    let kept = ConfigFlags::CUSTOM_ROUTING
+        | ConfigFlags::DEBUG
+        | ConfigFlags::EGRESS
+        | ConfigFlags::NODE_POLICY
+        | (ConfigFlags::DRAINING | ConfigFlags::JOINING).when(options.starts_detached);
+    let flags = (current.flags & kept)
+        | ConfigFlags::ENCRYPTED.when(options.requires_encryption)
+        | ConfigFlags::MIXED_ROUTING.when(options.has_mixed_routing)
+        | ConfigFlags::DETACHED.when(attach_points.is_detached.load(Relaxed))
+        | (ConfigFlags::FOREIGN | ConfigFlags::INHERITS).when(options.foreign_pods)
+        | ConfigFlags::METERED.when(options.traffic_accounting)
+        | ConfigFlags::MASQUERADE.when(options.masquerade);
     let config = Config {
         netns_cookie: probe::netns_cookie()?,
-        flags: current.flags
-            & (CONFIG_CUSTOM_ROUTING | CONFIG_DEBUG | CONFIG_EGRESS | CONFIG_NODE_POLICY)
-            | if options.requires_encryption {
-                CONFIG_ENCRYPTED
-            } else {
-                0
-            }
-            | if options.has_mixed_routing {
-                CONFIG_MIXED_ROUTING
-            } else {
-                0
-            }
-            | if options.starts_detached {
-                current.flags & (CONFIG_DRAINING | CONFIG_JOINING)
-            } else {
-                0
-            }
-            | if attach_points.is_detached.load(Relaxed) {
-                CONFIG_DETACHED
-            } else {
-                0
-            }
-            | if options.foreign_pods {
-                CONFIG_FOREIGN | CONFIG_INHERITS
-            } else {
-                0
-            }
-            | if options.traffic_accounting {
-                CONFIG_METERED
-            } else {
-                0
-            }
-            | if options.masquerade {
-                CONFIG_MASQUERADE
-            } else {
-                0
-            },
+        flags,
         abi: ABI_VERSION,
         node_port_min: *node_ports.start(),
         node_port_max: *node_ports.end(),

@@ -42,7 +42,6 @@ pub use datapath::balance::{Drift, Suspects};
 pub use datapath::debug::DebugLines;
 pub use datapath::endpoint::EndpointSpec;
 pub use datapath::report::WaitEvent;
-pub use datapath::reported::FLOW_WAITING;
 pub use datapath::takeover::Phase;
 pub use datapath::wait::remove_wait_device;
 pub use datapath::watch::FlowEvents;
@@ -76,7 +75,6 @@ pub use maintenance::domains::{DomainRecorder, ResolvedRow};
 pub use maintenance::reconnect::reconnect_udp_sockets;
 pub use maintenance::traffic::{MeteredConnection, TrafficMeter, TrafficReading};
 pub use skep_abi::{
-    BackendKey, Be16, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED,
-    FlowEvent, FlowWatch, Metric, OVERLAY_VNI, SNAP_LEN_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX,
-    WATCHES_MAX,
+    BackendKey, Be16, FlowEvent, FlowVerdict, FlowWatch, Metric, OVERLAY_VNI, SNAP_LEN_MAX,
+    TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX,
 };

@@ -10,8 +10,9 @@ use skep_abi::{
     Interface, Ip, METRICS, NAMES, NODE_ADDRS, Name, NameKey, Origin, POD_NETNS, POLICY,
     POLICY_HITS, POLICY_STATE, POLICY_VERSION, PORT_RANGES, Peer, PodNetns, PolicyEpoch,
     PolicyPrefix, PolicyRow, PortPrefix, PrefixKey, RESOLVED, ROUND_ROBIN, ROUTE_MTU, RangeTarget,
-    Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, SOURCES, SVC, SVC_STATS, ServiceStats,
-    SourcePrefix, Svc, SvcKey, Tuple, UDP_ORIGIN, UdpOriginKey, Versioned, WATCHES, WRITES,
+    Remote, RemoteFlags, Resolved, ResolvedKey, RoutePrefix, RuleKey, SOURCES, SVC, SVC_STATS,
+    ServiceStats, SourcePrefix, Svc, SvcKey, Tuple, UDP_ORIGIN, UdpOriginKey, Versioned, WATCHES,
+    WRITES,
 };
 
 use crate::error::Error;
@@ -97,12 +98,12 @@ impl Maps {
         Ok(self.policy_version.get(&0)?.unwrap_or(0))
     }
 
-    /// The `REMOTE_*` flags of an address.
-    pub(crate) fn remote_flags(&self, addr: Ip) -> Result<u32, Error> {
+    /// The flags of an address.
+    pub(crate) fn remote_flags(&self, addr: Ip) -> Result<RemoteFlags, Error> {
         Ok(self
             .ipcache
             .get(&PrefixKey { bits: 128, addr })?
-            .map_or(0, |remote| remote.flags))
+            .map_or(RemoteFlags::empty(), |remote| remote.flags))
     }
 }
 

@@ -8,9 +8,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use skep_bpf::{
-    Datapath, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FLOW_WAITING,
-    FlowEvent, FlowEvents, FlowWatch, Inspector, Metric, WATCHED_SERVICES_MAX, WATCHES_MAX,
-    event_time, reason_name,
+    Datapath, FlowEvent, FlowEvents, FlowVerdict, FlowWatch, Inspector, Metric,
+    WATCHED_SERVICES_MAX, WATCHES_MAX, event_time, reason_name,
 };
 use skep_cni::Network;
 use tokio::runtime::Handle;
@@ -30,14 +29,14 @@ const SCAN_PAUSE: u32 = 20;
 const BATCHES_QUEUED_MAX: usize = 8;
 
 /// Trace events are sent only on request, because each connection has several.
-const DECIDED: (u8, &str) = (FLOW_DECIDED, "decided");
+const DECIDED: (FlowVerdict, &str) = (FlowVerdict::DECIDED, "decided");
 /// Also only on request, because the connection is reported as forwarded too.
-const AUDITED: (u8, &str) = (FLOW_AUDITED, "audited");
-const VERDICTS: [(u8, &str); 6] = [
-    (FLOW_FORWARDED, "forwarded"),
-    (FLOW_REFUSED, "refused"),
-    (FLOW_DROPPED, "dropped"),
-    (FLOW_WAITING, "waiting"),
+const AUDITED: (FlowVerdict, &str) = (FlowVerdict::AUDITED, "audited");
+const VERDICTS: [(FlowVerdict, &str); 6] = [
+    (FlowVerdict::FORWARDED, "forwarded"),
+    (FlowVerdict::REFUSED, "refused"),
+    (FlowVerdict::DROPPED, "dropped"),
+    (FlowVerdict::WAITING, "waiting"),
     DECIDED,
     AUDITED,
 ];
@@ -223,7 +222,7 @@ fn filter(
     sources: &Sources,
 ) -> Result<FlowWatch, Status> {
     let mut watch = FlowWatch {
-        verdicts: verdicts(&wanted.verdict)?,
+        verdicts: verdicts(&wanted.verdict)?.into(),
         ..FlowWatch::default()
     };
     watch.port = match u16::try_from(wanted.port) {
@@ -281,8 +280,8 @@ fn filter(
     Ok(watch)
 }
 
-pub(crate) fn verdicts(list: &str) -> Result<u32, Status> {
-    let mut bits = 0;
+pub(crate) fn verdicts(list: &str) -> Result<FlowVerdict, Status> {
+    let mut wanted = FlowVerdict::empty();
     for name in list.split(',').filter(|name| !name.is_empty()) {
         let known = VERDICTS.iter().find(|(_, known)| *known == name);
         let unknown = || {
@@ -290,15 +289,15 @@ pub(crate) fn verdicts(list: &str) -> Result<u32, Status> {
                 "{name} is not a verdict: forwarded, refused, dropped, waiting, audited or decided"
             ))
         };
-        bits |= u32::from(known.ok_or_else(unknown)?.0);
+        wanted |= known.ok_or_else(unknown)?.0;
     }
     let usual = VERDICTS
         .iter()
         .filter(|verdict| ![DECIDED, AUDITED].contains(verdict));
-    Ok(if bits == 0 {
-        usual.map(|(bit, _)| u32::from(*bit)).sum()
+    Ok(if wanted.is_empty() {
+        usual.map(|(verdict, _)| *verdict).collect()
     } else {
-        bits
+        wanted
     })
 }
 
@@ -510,7 +509,7 @@ impl Decoder {
                 event.proto,
             );
             if let Ok(Some(rule)) =
-                kernel.denying_rule(connection, reason, event.verdict == FLOW_AUDITED)
+                kernel.denying_rule(connection, reason, event.verdict == FlowVerdict::AUDITED)
             {
                 return Some(rule);
             }
@@ -665,7 +664,7 @@ mod tests {
     #[test]
     fn verdicts_are_named() {
         assert_eq!(
-            ["", "refused,dropped", "decided"].map(|list| verdicts(list).unwrap()),
+            ["", "refused,dropped", "decided"].map(|list| verdicts(list).unwrap().bits()),
             [135, 6, 8]
         );
         assert!(

@@ -5,10 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::Serialize;
-use skep_abi::{
-    CONFIG_DEBUG, CONFIG_FOREIGN, CONFIG_MASQUERADE, Ip, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP,
-    PROTO_TCP, PROTO_UDP,
-};
+use skep_abi::{ConfigFlags, Ip, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
 use skep_bpf::{AffinityRow, ConnectionRow, Error, Inspector, NeighbourRow, SnatPorts};
 use skep_tables::{MapCopies, MapEntry, Selection, ServiceRow, browse};
 
@@ -269,7 +266,7 @@ fn maglev(kernel: &Inspector) -> Result<Vec<v1::Maglev>, Error> {
 
 fn config(kernel: &Inspector) -> Result<v1::Config, Error> {
     let config = kernel.config()?;
-    let has = |flag| config.flags & flag != 0;
+    let has = |flag| config.flags.contains(flag);
     let address = |ip: Ip| {
         if ip.is_none() {
             String::new()
@@ -280,9 +277,9 @@ fn config(kernel: &Inspector) -> Result<v1::Config, Error> {
     Ok(v1::Config {
         node_ports: format!("{}-{}", config.node_port_min, config.node_port_max),
         nat_ports: format!("{}-{}", config.nat_port_min, config.nat_port_max),
-        masquerade: has(CONFIG_MASQUERADE),
-        foreign_pods: has(CONFIG_FOREIGN),
-        debug: has(CONFIG_DEBUG),
+        masquerade: has(ConfigFlags::MASQUERADE),
+        foreign_pods: has(ConfigFlags::FOREIGN),
+        debug: has(ConfigFlags::DEBUG),
         node_ipv4: address(config.node_v4),
         node_ipv6: address(config.node_v6),
         overlay: config.overlay,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_abi::CONFIG_FOREIGN;
+use skep_abi::ConfigFlags;
 use skep_bpf::{Datapath, Error, has_kube_proxy_rules};
 
 use crate::v1;
@@ -60,7 +60,7 @@ impl Preflight {
     pub fn observe(datapath: &Datapath) -> Result<Option<Self>, Error> {
         let config = datapath.inspect().config()?;
         let frontends = datapath.inspect().services_briefly()?;
-        if config.flags & CONFIG_FOREIGN == 0 {
+        if !config.flags.contains(ConfigFlags::FOREIGN) {
             return Ok(None);
         }
         let kernel = read("/proc/sys/kernel/osrelease").trim().to_owned();

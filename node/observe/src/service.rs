@@ -252,7 +252,10 @@ impl InspectService {
                 &own,
                 &status,
                 &kernel.remotes()?,
-                kernel.config()?.flags & skep_abi::CONFIG_ENCRYPTED != 0,
+                kernel
+                    .config()?
+                    .flags
+                    .contains(skep_abi::ConfigFlags::ENCRYPTED),
             ))
         })
         .await

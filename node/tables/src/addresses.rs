@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use skep_abi::{SVC_ADDRESS, SVC_EXTERNAL, SVC_NODE_PORT, Svc, SvcKey};
+use skep_abi::{Svc, SvcFlags, SvcKey};
 
 use crate::Plan;
 
@@ -61,7 +61,7 @@ impl Addresses {
                     plan.frontends.push((
                         key,
                         Svc {
-                            flags: SVC_ADDRESS,
+                            flags: SvcFlags::ADDRESS,
                             ..Svc::default()
                         },
                     ));
@@ -74,10 +74,10 @@ impl Addresses {
 }
 
 /// The wildcard entry for the address of a frontend with these flags. A node port has none.
-pub(crate) const fn wildcard(frontend: &SvcKey, flags: u32) -> Option<SvcKey> {
-    match flags & (SVC_NODE_PORT | SVC_EXTERNAL) {
-        0 => Some(SvcKey::address(frontend.addr)),
-        SVC_EXTERNAL => Some(SvcKey::external_address(frontend.addr)),
+pub(crate) fn wildcard(frontend: &SvcKey, flags: SvcFlags) -> Option<SvcKey> {
+    match flags & (SvcFlags::NODE_PORT | SvcFlags::EXTERNAL) {
+        kind if kind.is_empty() => Some(SvcKey::address(frontend.addr)),
+        SvcFlags::EXTERNAL => Some(SvcKey::external_address(frontend.addr)),
         _ => None,
     }
 }

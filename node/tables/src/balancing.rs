@@ -2,56 +2,56 @@
 
 use std::net::SocketAddr;
 
-use skep_abi::{
-    BACKEND_REFUSED, BACKEND_STANDBY, BACKEND_STATE, BACKEND_TERMINATING, BACKEND_TIER_SHIFT,
-    BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow, SVC_ASLEEP, SVC_DRAINING,
-    SVC_LEAST_CONNECTIONS, SVC_MAGLEV, SVC_ROUND_ROBIN, SVC_SLEEPS, SVC_SOURCE_HASH, Svc,
-};
+use skep_abi::{Backend, BackendFlags, MaglevRow, Svc, SvcFlags};
 use skep_netmodel::sleep::Phase;
 use skep_netmodel::{
     Algorithm, BackendState, BackendTier, Ejection, maglev_table, round_robin_size,
     weighted_round_robin,
 };
 
-const ALGORITHMS: [(Algorithm, u32); 4] = [
-    (Algorithm::Maglev, SVC_MAGLEV),
-    (Algorithm::SourceHash, SVC_SOURCE_HASH),
-    (Algorithm::RoundRobin, SVC_ROUND_ROBIN),
-    (Algorithm::LeastConnections, SVC_LEAST_CONNECTIONS),
+const ALGORITHMS: [(Algorithm, SvcFlags); 4] = [
+    (Algorithm::Maglev, SvcFlags::MAGLEV),
+    (Algorithm::SourceHash, SvcFlags::SOURCE_HASH),
+    (Algorithm::RoundRobin, SvcFlags::ROUND_ROBIN),
+    (Algorithm::LeastConnections, SvcFlags::LEAST_CONNECTIONS),
 ];
-const STATES: [(BackendState, u8); 5] = [
-    (BackendState::Standby, BACKEND_STANDBY),
-    (BackendState::Terminating, BACKEND_TERMINATING),
-    (BackendState::Ejected(Ejection::Refused), BACKEND_REFUSED),
+const STATES: [(BackendState, BackendFlags); 5] = [
+    (BackendState::Standby, BackendFlags::STANDBY),
+    (BackendState::Terminating, BackendFlags::TERMINATING),
+    (
+        BackendState::Ejected(Ejection::Refused),
+        BackendFlags::REFUSED,
+    ),
     (
         BackendState::Ejected(Ejection::Unanswered),
-        BACKEND_UNANSWERED,
+        BackendFlags::UNANSWERED,
     ),
     (
         BackendState::Ejected(Ejection::Unreachable),
-        BACKEND_UNREACHABLE,
+        BackendFlags::UNREACHABLE,
     ),
 ];
 
-pub(crate) fn algorithm_flag(algorithm: Algorithm) -> u32 {
+pub(crate) fn algorithm_flag(algorithm: Algorithm) -> SvcFlags {
     ALGORITHMS
         .iter()
         .find(|(known, _)| *known == algorithm)
-        .map_or(0, |(_, flag)| *flag)
+        .map_or(SvcFlags::empty(), |(_, flag)| *flag)
 }
 
-pub(crate) const fn phase_flags(phase: Phase) -> u32 {
+pub(crate) fn phase_flags(phase: Phase) -> SvcFlags {
     match phase {
-        Phase::Awake => SVC_SLEEPS,
-        Phase::Draining => SVC_SLEEPS | SVC_DRAINING,
-        Phase::Asleep | Phase::Waking => SVC_SLEEPS | SVC_ASLEEP,
+        Phase::Awake => SvcFlags::SLEEPS,
+        Phase::Draining => SvcFlags::SLEEPS | SvcFlags::DRAINING,
+        Phase::Asleep | Phase::Waking => SvcFlags::SLEEPS | SvcFlags::ASLEEP,
     }
 }
 
 /// The phase of a frontend that scales to zero.
 pub fn decode_phase(frontend: &Svc) -> Option<Phase> {
     Phase::ALL.into_iter().find(|phase| {
-        phase_flags(*phase) == frontend.flags & (SVC_SLEEPS | SVC_DRAINING | SVC_ASLEEP)
+        phase_flags(*phase)
+            == frontend.flags & (SvcFlags::SLEEPS | SvcFlags::DRAINING | SvcFlags::ASLEEP)
     })
 }
 
@@ -59,30 +59,31 @@ pub fn decode_phase(frontend: &Svc) -> Option<Phase> {
 pub fn decode_algorithm(frontend: &Svc) -> Algorithm {
     ALGORITHMS
         .iter()
-        .find(|(_, flag)| frontend.flags & flag != 0)
+        .find(|(_, flag)| frontend.flags.contains(*flag))
         .map_or(Algorithm::Random, |(algorithm, _)| *algorithm)
 }
 
-pub(crate) fn state_flag(state: BackendState) -> u8 {
+pub(crate) fn backend_flags(backend: &skep_netmodel::Backend) -> BackendFlags {
     STATES
         .iter()
-        .find(|(known, _)| *known == state)
-        .map_or(0, |(_, flag)| *flag)
+        .find(|(known, _)| *known == backend.state)
+        .map_or(BackendFlags::empty(), |(_, flag)| *flag)
+        .with_tier(backend.tier.map_or(0, tier_number))
 }
 
-pub(crate) fn tier_bits(tier: Option<BackendTier>) -> u8 {
-    tier.map_or(0, |tier| (tier as u8 + 1) << BACKEND_TIER_SHIFT)
+const fn tier_number(tier: BackendTier) -> u8 {
+    tier as u8 + 1
 }
 
 /// The backend in a row.
 pub fn decode_row(row: &Backend) -> skep_netmodel::Backend {
     let state = STATES
         .iter()
-        .find(|(_, flag)| row.flags & flag != 0)
+        .find(|(_, flag)| row.flags.contains(*flag))
         .map_or(BackendState::Active, |(state, _)| *state);
     let tier = BackendTier::ALL
         .into_iter()
-        .find(|tier| tier_bits(Some(*tier)) == row.flags & !BACKEND_STATE);
+        .find(|tier| tier_number(*tier) == row.flags.tier());
     skep_netmodel::Backend {
         state,
         address: row.addr.into(),
@@ -95,7 +96,7 @@ pub fn decode_row(row: &Backend) -> skep_netmodel::Backend {
 /// The table for the active backends of a list: a Maglev table if it `is_hashed`, and otherwise
 /// their turns.
 pub(crate) fn table_of(rows: &[Backend], slots: u32, is_hashed: bool) -> Vec<MaglevRow> {
-    let active = rows.iter().filter(|row| row.flags & BACKEND_STATE == 0);
+    let active = rows.iter().filter(|row| row.flags.is_active());
     let (backends, weights): (Vec<SocketAddr>, Vec<u16>) = active
         .map(|row| (decode_row(row).end(), row.weight))
         .unzip();
@@ -111,7 +112,7 @@ pub(crate) fn table_of(rows: &[Backend], slots: u32, is_hashed: bool) -> Vec<Mag
 /// Whether a table gives the active backends their shares, in any order: exactly, or rounded up if
 /// it is large. An edited table is like that.
 pub(crate) fn has_shares(rows: &[Backend], table: &[MaglevRow], slots: u32) -> bool {
-    let active = rows.iter().filter(|row| row.flags & BACKEND_STATE == 0);
+    let active = rows.iter().filter(|row| row.flags.is_active());
     let mut shares = Vec::from_iter(active.map(|row| (0_u64, u64::from(row.weight))));
     for slot in table.iter().flat_map(|row| row.0).take(slots as usize) {
         let Some((count, _)) = shares.get_mut(usize::from(slot)) else {

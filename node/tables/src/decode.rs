@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use skep_abi::{
-    BACKEND_STANDBY, Backend, Ip, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_INTERNAL, SVC_ADDRESS,
-    SVC_EXTERNAL, SVC_NODE_PORT, SVC_SOURCES, Source, Svc, SvcKey,
+    Backend, BackendFlags, Ip, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_INTERNAL, Source, Svc,
+    SvcFlags, SvcKey,
 };
 use skep_netmodel::sleep::Phase;
 use skep_netmodel::{Algorithm, BackendState, BackendTier, PortRange};
@@ -114,10 +114,10 @@ fn decode(
     let mut rows: Vec<ServiceRow> = dump
         .frontends
         .iter()
-        .filter(|(_, frontend)| frontend.flags & SVC_ADDRESS == 0)
+        .filter(|(_, frontend)| !frontend.flags.contains(SvcFlags::ADDRESS))
         .map(|(key, frontend)| {
             let mut row = decode_frontend(key, frontend, name(frontend.service), dump);
-            if frontend.flags & SVC_SOURCES != 0 {
+            if frontend.flags.contains(SvcFlags::SOURCES) {
                 row.sources = decode_sources(frontend.service, dump);
             }
             row.port_range = ranges.get(&(row.address, key.port, key.proto)).copied();
@@ -132,7 +132,7 @@ fn decode(
 }
 
 fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, dump: &Dump) -> ServiceRow {
-    let standby = dump.inactive(frontend, BACKEND_STANDBY);
+    let standby = dump.inactive(frontend, BackendFlags::STANDBY);
     let ejected = dump.ejected(frontend);
     // `namespace/pod/name` is a `hostPort`. No Service can have such a name.
     let is_pods = name
@@ -151,9 +151,9 @@ fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, dump: &Dump) -> S
             "external"
         },
         kind: match frontend.flags {
-            flags if flags & SVC_NODE_PORT != 0 => "NodePort",
-            flags if flags & SVC_EXTERNAL != 0 && is_pods => "HostPort",
-            flags if flags & SVC_EXTERNAL != 0 => "External",
+            flags if flags.contains(SvcFlags::NODE_PORT) => "NodePort",
+            flags if flags.contains(SvcFlags::EXTERNAL) && is_pods => "HostPort",
+            flags if flags.contains(SvcFlags::EXTERNAL) => "External",
             _ => "ClusterIP",
         },
         base: frontend.base,

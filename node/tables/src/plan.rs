@@ -87,7 +87,7 @@ impl fmt::Display for Plan {
             writeln!(f, "source {} of {}", source.key.addr, source.key.service)?;
         }
         for (key, frontend) in &self.frontends {
-            if frontend.flags & skep_abi::SVC_ADDRESS != 0 {
+            if frontend.flags.contains(skep_abi::SvcFlags::ADDRESS) {
                 writeln!(f, "address {}", key.addr)?;
                 continue;
             }

@@ -5,10 +5,9 @@ use std::net::IpAddr;
 
 use skep_abi::{
     ACTION_ACCEPT, ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCKS, Be16,
-    BlockKey, BlockPrefix, EP_EGRESS, EP_INGRESS, IDENTITIES, Ip, POLICY, POLICY_AUDIT,
-    POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyKey,
-    PolicyPrefix, PolicyRow, PolicyRule, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
-    TIER_NETWORK_POLICY,
+    BlockKey, BlockPrefix, EndpointFlags, IDENTITIES, Ip, POLICY, POLICY_AUDIT, POLICY_BITS_PEER,
+    POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyKey, PolicyPrefix, PolicyRow,
+    PolicyRule, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT, TIER_NETWORK_POLICY,
 };
 use skep_netmodel::{
     Action, Block, Direction, Enforcement, PeerIds, PolicyDelta, PolicyState, Row, RowKey, Rule,
@@ -30,10 +29,10 @@ pub struct PolicyDump {
     pub blocks: BTreeMap<BlockPrefix, u32>,
     /// `DOMAINS`.
     pub domains: BTreeMap<String, u32>,
-    /// `EP_*` flags of `ENDPOINTS`.
-    pub endpoints: BTreeMap<IpAddr, u32>,
-    /// The node's own `EP_*` flags, in `CONFIG`.
-    pub node: u32,
+    /// Flags of `ENDPOINTS`.
+    pub endpoints: BTreeMap<IpAddr, EndpointFlags>,
+    /// The node's own flags, in `CONFIG`.
+    pub node: EndpointFlags,
 }
 
 /// Changes of the policy tables, which are applied as one transaction (ADR 320).
@@ -53,10 +52,10 @@ pub struct PolicyPlan {
     pub peers: Vec<(Ip, Peer)>,
     /// Pods to delete.
     pub removed_peers: Vec<Ip>,
-    /// `EP_*` flags of this node's pods.
-    pub endpoints: Vec<(IpAddr, u32)>,
-    /// The node's own `EP_*` flags, if they change.
-    pub node: Option<u32>,
+    /// Flags of this node's pods.
+    pub endpoints: Vec<(IpAddr, EndpointFlags)>,
+    /// The node's own flags, if they change.
+    pub node: Option<EndpointFlags>,
     /// Local pods that were removed.
     pub removed_endpoints: Vec<IpAddr>,
     /// Address blocks to delete.
@@ -308,6 +307,7 @@ fn encode_block(&Block { namespace, net }: &Block) -> BlockPrefix {
     }
 }
 
-fn encode_enforcement(enforced: Enforcement) -> u32 {
-    (if enforced.ingress { EP_INGRESS } else { 0 }) | (if enforced.egress { EP_EGRESS } else { 0 })
+fn encode_enforcement(enforced: Enforcement) -> EndpointFlags {
+    EndpointFlags::INGRESS_POLICY.when(enforced.ingress)
+        | EndpointFlags::EGRESS_POLICY.when(enforced.egress)
 }

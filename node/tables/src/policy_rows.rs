@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use skep_abi::{
-    ACTION_ACCEPT, ACTION_PASS, BLOCK_BITS_OWNER, BlockPrefix, EP_EGRESS, EP_INGRESS, Ip,
-    PEER_ANY_POD, PEER_ANYONE, PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY_AUDIT, POLICY_BITS_PEER,
+    ACTION_ACCEPT, ACTION_PASS, BLOCK_BITS_OWNER, BlockPrefix, EndpointFlags, Ip, PEER_ANY_POD,
+    PEER_ANYONE, PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY_AUDIT, POLICY_BITS_PEER,
     POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, PolicyPrefix, PolicyRow, PolicyRule, RuleKey,
     TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
 };
@@ -217,10 +217,10 @@ pub fn decode_identities(dump: &PolicyDump) -> Vec<IdentityEntry> {
     pods.chain(blocks).collect()
 }
 
-fn decode_enforcement(flags: u32) -> Enforcement {
+fn decode_enforcement(flags: EndpointFlags) -> Enforcement {
     Enforcement {
-        ingress: flags & EP_INGRESS != 0,
-        egress: flags & EP_EGRESS != 0,
+        ingress: flags.contains(EndpointFlags::INGRESS_POLICY),
+        egress: flags.contains(EndpointFlags::EGRESS_POLICY),
     }
 }
 
@@ -257,13 +257,13 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, actual: &PolicyDump) ->
     compare("IDENTITIES", &wanted.peers, &actual.peers, peer, &mut found);
     let block = |block: &BlockPrefix, id: &u32| (block_text(block), text(&names, *id));
     compare("BLOCKS", &wanted.blocks, &actual.blocks, block, &mut found);
-    let endpoint = |address: &IpAddr, flags: &u32| {
+    let endpoint = |address: &IpAddr, flags: &EndpointFlags| {
         (
             address.to_string(),
             format!("enforced {}", decode_enforcement(*flags)),
         )
     };
-    let node = |(): &(), flags: &u32| {
+    let node = |(): &(), flags: &EndpointFlags| {
         (
             "node policy".to_owned(),
             decode_enforcement(*flags).to_string(),
@@ -459,7 +459,9 @@ mod tests {
         actual
             .rows
             .insert(PolicyPrefix { bits: 72, ..gone }, PolicyRow::default());
-        actual.endpoints.insert([10, 42, 0, 2].into(), 0);
+        actual
+            .endpoints
+            .insert([10, 42, 0, 2].into(), EndpointFlags::empty());
         let found = verify_policy(&state, &actual);
         assert_eq!(found.len(), 3, "{found:?}");
         assert_eq!(

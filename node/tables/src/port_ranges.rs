@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
-use skep_abi::{Backend, Be16, PORT_RANGES, PortKey, PortPrefix, RangeTarget, SVC_PORT_RANGE};
+use skep_abi::{Backend, Be16, PORT_RANGES, PortKey, PortPrefix, RangeTarget, SvcFlags};
 use skep_netmodel::{PortRange, ServiceSpec};
 
 use crate::decode::protocol;
@@ -58,7 +58,7 @@ impl ServiceEntry {
         let has_range = self
             .frontends
             .first()
-            .is_some_and(|(_, frontend)| frontend.flags & SVC_PORT_RANGE != 0);
+            .is_some_and(|(_, frontend)| frontend.flags.contains(SvcFlags::PORT_RANGE));
         Backend {
             port: if has_range { Be16::new(0) } else { row.port },
             ..*row

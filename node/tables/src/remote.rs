@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_abi::{IPCACHE, Ip, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote};
+use skep_abi::{IPCACHE, Ip, PrefixKey, Remote, RemoteFlags};
 use skep_netmodel::{RemoteKind, RemoteSpec};
 
 use crate::Full;
@@ -97,11 +97,11 @@ fn key_of(spec: &RemoteSpec) -> PrefixKey {
 
 fn row_of(spec: &RemoteSpec, id: u32) -> Remote {
     let kind = match spec.kind {
-        RemoteKind::Pods => REMOTE_PODS,
-        RemoteKind::Node => REMOTE_NODE,
-        RemoteKind::Listed => 0,
+        RemoteKind::Pods => RemoteFlags::PODS,
+        RemoteKind::Node => RemoteFlags::NODE,
+        RemoteKind::Listed => RemoteFlags::empty(),
     };
-    let tunnel = if spec.tunnel { REMOTE_TUNNEL } else { 0 };
+    let tunnel = RemoteFlags::TUNNEL.when(spec.tunnel);
     Remote {
         node: spec.node.map_or(Ip::NONE, Ip::from),
         flags: kind | tunnel,

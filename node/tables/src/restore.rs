@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_abi::{
-    BACKEND_REFUSED, BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow, PortPrefix,
-    RangeTarget, SVC_ADDRESS, SourcePrefix, Svc, SvcKey,
+    Backend, BackendFlags, MaglevRow, PortPrefix, RangeTarget, SourcePrefix, Svc, SvcFlags, SvcKey,
 };
 
 use crate::balancing::{decode_algorithm, has_shares, table_of};
@@ -42,14 +41,14 @@ impl Dump {
     pub fn ejected(&self, frontend: &Svc) -> u32 {
         self.inactive(
             frontend,
-            BACKEND_REFUSED | BACKEND_UNANSWERED | BACKEND_UNREACHABLE,
+            BackendFlags::REFUSED | BackendFlags::UNANSWERED | BackendFlags::UNREACHABLE,
         )
     }
 
     /// The number of a service's backends that are in one of these states.
-    pub(crate) fn inactive(&self, frontend: &Svc, flags: u8) -> u32 {
+    pub(crate) fn inactive(&self, frontend: &Svc, flags: BackendFlags) -> u32 {
         let inactive = self.list(frontend).iter().skip(frontend.active as usize);
-        inactive.filter(|row| row.flags & flags != 0).count() as u32
+        inactive.filter(|row| row.flags.intersects(flags)).count() as u32
     }
 
     /// The Maglev table of a service; empty if it has none, or the map is too short.
@@ -92,7 +91,7 @@ impl Tables {
         let mut by_id: BTreeMap<u32, BTreeMap<SvcKey, Svc>> =
             names.keys().map(|&id| (id, BTreeMap::new())).collect();
         for (key, frontend) in &dump.frontends {
-            if frontend.flags & SVC_ADDRESS != 0 {
+            if frontend.flags.contains(SvcFlags::ADDRESS) {
                 tables.addresses.adopt(*key);
                 continue;
             }

@@ -5,10 +5,10 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use serde::Serialize;
 use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend, BackendKey, Be16,
-    BlockPrefix, CT_REPLY, Config, CtEntry, CtRow, Egress, Endpoint, FragmentKey, FragmentPorts,
-    Interface, Ip, MaglevRow, Name, NameKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix,
-    PolicyRow, PolicyRule, PrefixKey, Remote, Resolved, ResolvedKey, RouteKey, RoutePrefix,
-    SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey, TrafficBytes,
+    BlockPrefix, Config, CtEntry, CtEntryFlags, CtRow, Egress, Endpoint, FragmentKey,
+    FragmentPorts, Interface, Ip, MaglevRow, Name, NameKey, Origin, Peer, PodNetns, PolicyEpoch,
+    PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote, Resolved, ResolvedKey, RouteKey,
+    RoutePrefix, SCOPE_INTERNAL, Source, SourcePrefix, Svc, SvcFlags, SvcKey, TrafficBytes,
     TrafficKey, Tuple, UdpOriginKey, Versioned,
 };
 use skep_netmodel::{Algorithm, BackendState, WEIGHT_DEFAULT};
@@ -103,7 +103,7 @@ impl Show for SvcKey {
 
 impl Show for Svc {
     fn show(&self) -> String {
-        if self.flags & SVC_ADDRESS != 0 {
+        if self.flags.contains(SvcFlags::ADDRESS) {
             return "other ports are refused".to_owned();
         }
         let mut text = format!(
@@ -125,7 +125,7 @@ impl Show for Svc {
         if let Some(phase) = decode_phase(self) {
             text += &format!(", scales to zero: {}", phase.name());
         }
-        if self.flags & SVC_DSR != 0 {
+        if self.flags.contains(SvcFlags::DSR) {
             text += ", direct server return";
         }
         text
@@ -253,7 +253,7 @@ impl Show for Tuple {
 
 impl Show for CtEntry {
     fn show(&self) -> String {
-        let direction = if self.flags & CT_REPLY == 0 {
+        let direction = if !self.flags.contains(CtEntryFlags::REPLY) {
             ""
         } else {
             " reply"

@@ -9,15 +9,13 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use skep_abi::{
-    BACKEND_STATE, BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_SCTP, PROTO_TCP,
-    PROTO_UDP, SCOPE_EXTERNAL, SCOPE_INTERNAL, SOURCES, SVC, SVC_DSR, SVC_EXTERNAL,
-    SVC_EXTERNAL_IP, SVC_NODE_PORT, SVC_PORT_RANGE, SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES,
-    SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
+    BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
+    SCOPE_EXTERNAL, SCOPE_INTERNAL, SOURCES, SVC, Source, SourcePrefix, Svc, SvcFlags, SvcKey,
 };
 use skep_netmodel::{Change, FrontendAddress, Protocol, Scope, ServiceSpec};
 
 use crate::addresses::{Addresses, wildcard};
-use crate::balancing::{algorithm_flag, phase_flags, state_flag, table_of, tier_bits};
+use crate::balancing::{algorithm_flag, backend_flags, phase_flags, table_of};
 use crate::port_ranges::PortRanges;
 use crate::{Full, Plan, Range, Ranges};
 
@@ -40,7 +38,7 @@ pub struct Tables {
     pub(crate) limits: Limits,
     pub(crate) services: BTreeMap<String, ServiceEntry>,
     /// Service id and flags of each entry in `SVC`.
-    pub(crate) frontends: HashMap<SvcKey, (u32, u32)>,
+    pub(crate) frontends: HashMap<SvcKey, (u32, SvcFlags)>,
     /// Addresses at which packets to unknown ports are rejected.
     pub(crate) addresses: Addresses,
     pub(crate) port_ranges: PortRanges,
@@ -205,7 +203,7 @@ impl Tables {
             let reset = entry
                 .frontends
                 .iter()
-                .any(|(_, frontend)| frontend.flags & SVC_RESET != 0);
+                .any(|(_, frontend)| frontend.flags.contains(SvcFlags::RESET));
             plan.removed_backends
                 .extend(removed_backends(&entry, &[], reset));
             plan.removed_sources.extend(entry.sources);
@@ -366,7 +364,7 @@ impl Tables {
         let terminating = want
             .rows
             .iter()
-            .filter(|row| row.flags & BACKEND_STATE != 0)
+            .filter(|row| !row.flags.is_active())
             .count() as u32;
         let frontends: BTreeMap<SvcKey, Svc> = keys(want.spec)
             .zip(want.spec.slots())
@@ -470,7 +468,7 @@ impl Tables {
     }
 
     /// Assigns an entry to a service.
-    pub(crate) fn assign_frontend(&mut self, key: SvcKey, id: u32, flags: u32) {
+    pub(crate) fn assign_frontend(&mut self, key: SvcKey, id: u32, flags: SvcFlags) {
         self.unassign_frontend(&key);
         self.frontends.insert(key, (id, flags));
         if let Some(wildcard) = wildcard(&key, flags) {
@@ -526,30 +524,29 @@ fn is_swept(row: &Backend, reset: bool) -> bool {
 }
 
 /// Keys and flags of a service's entries in `SVC`.
-pub fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, u32)> + '_ {
+pub fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, SvcFlags)> + '_ {
     let proto = proto_of(spec.protocol);
-    let flag = |is_set, flag| if is_set { flag } else { 0 };
-    let all = flag(spec.remote_only, SVC_REMOTE_ONLY)
-        | flag(spec.options.reset, SVC_RESET)
-        | flag(spec.options.port_range.is_some(), SVC_PORT_RANGE)
+    let all = SvcFlags::REMOTE_ONLY.when(spec.remote_only)
+        | SvcFlags::RESET.when(spec.options.reset)
+        | SvcFlags::PORT_RANGE.when(spec.options.port_range.is_some())
         | spec
             .options
             .sleep
-            .map_or(0, |sleep| phase_flags(sleep.phase))
+            .map_or(SvcFlags::empty(), |sleep| phase_flags(sleep.phase))
         | algorithm_flag(spec.options.algorithm);
-    let external = SVC_EXTERNAL | flag(spec.options.dsr, SVC_DSR);
-    let closed = flag(!spec.sources.is_empty(), SVC_SOURCES);
+    let external = SvcFlags::EXTERNAL | SvcFlags::DSR.when(spec.options.dsr);
+    let closed = SvcFlags::SOURCES.when(!spec.sources.is_empty());
     spec.frontends.iter().map(move |frontend| {
         let (addr, flags) = match frontend.address {
-            FrontendAddress::Ip(ip) => (ip.into(), 0),
+            FrontendAddress::Ip(ip) => (ip.into(), SvcFlags::empty()),
             FrontendAddress::External(ip) => (
                 ip.into(),
-                external | flag(!spec.name.is_host_port(), SVC_EXTERNAL_IP),
+                external | SvcFlags::EXTERNAL_IP.when(!spec.name.is_host_port()),
             ),
             FrontendAddress::Balancer(ip) => (ip.into(), external | closed),
             FrontendAddress::Node => (
                 if spec.name.v6 { Ip::NONE } else { Ip::ANY_V4 },
-                SVC_NODE_PORT,
+                SvcFlags::NODE_PORT,
             ),
         };
         let scope = match frontend.scope {
@@ -564,7 +561,7 @@ pub fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, u32)> + '_ {
                 proto,
                 scope,
             },
-            flags | all | flag(is_split, SVC_TWO_SCOPES),
+            flags | all | SvcFlags::TWO_SCOPES.when(is_split),
         )
     })
 }
@@ -596,8 +593,7 @@ fn encode_row(spec: &ServiceSpec, service: u32, backend: &skep_netmodel::Backend
     let proto = proto_of(spec.protocol);
     let addr = backend.address.into();
     let port = Be16::new(backend.port);
-    let flags = state_flag(backend.state);
-    let flags = flags | tier_bits(backend.tier);
+    let flags = backend_flags(backend);
     Backend {
         addr,
         port,

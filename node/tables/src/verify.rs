@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use skep_abi::{SVC_ADDRESS, SvcKey};
+use skep_abi::{SvcFlags, SvcKey};
 use skep_netmodel::sleep::Phase;
 use skep_netmodel::{Algorithm, Backend, BackendState, FrontendAddress, Scope, ServiceSpec};
 
@@ -76,7 +76,7 @@ pub fn verify_services<'a>(
     let whole = actual
         .frontends
         .iter()
-        .filter(|(_, frontend)| frontend.flags & SVC_ADDRESS != 0);
+        .filter(|(_, frontend)| frontend.flags.contains(SvcFlags::ADDRESS));
     let whole = whole.map(|(key, _)| (key.show(), WHOLE.to_owned()));
     let found: BTreeMap<String, String> = rows.iter().map(row).chain(whole).collect();
     let mut differences = crate::port_ranges::verify(&specs, actual);

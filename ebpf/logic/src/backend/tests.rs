@@ -473,7 +473,7 @@ fn callers_inside_have_a_list_of_their_own_where_it_differs() {
         service: 8,
         base: 1,
         active: 1,
-        flags: SVC_TWO_SCOPES,
+        flags: SvcFlags::TWO_SCOPES,
         ..Svc::default()
     };
     let inside = SvcKey {
@@ -585,7 +585,7 @@ fn least_connections_evens_out_the_load_for_each_weight() {
         .zip([100, 100, 200, 100])
         .for_each(|(row, weight)| row.weight = weight);
     let frontend = Svc {
-        flags: SVC_LEAST_CONNECTIONS,
+        flags: SvcFlags::LEAST_CONNECTIONS,
         ..host.services.borrow()[&key(VIP, 80)]
     };
     for _ in 0..4_000 {

@@ -3,8 +3,10 @@ use skep_abi::{Tuple, size};
 
 use super::*;
 
+const NO_FLAGS: CtEntryFlags = CtEntryFlags::empty();
+
 /// A packet by letters: `>` from the client or `<` from the server, TCP's flags, and `D` for data.
-fn packet(proto: u8, text: &str) -> (Flow, u8) {
+fn packet(proto: u8, text: &str) -> (Flow, CtEntryFlags) {
     let flags = [
         ('S', TCP_SYN),
         ('A', TCP_ACK),
@@ -30,16 +32,16 @@ fn packet(proto: u8, text: &str) -> (Flow, u8) {
             has_data,
             ..Flow::default()
         },
-        if text.starts_with('<') { CT_REPLY } else { 0 },
+        CtEntryFlags::REPLY.when(text.starts_with('<')),
     )
 }
 
 /// The status after packets that are one tick apart.
-fn after(proto: u8, entry_flags: u8, packets: &str) -> CtStatus {
+fn after(proto: u8, entry_flags: CtEntryFlags, packets: &str) -> CtStatus {
     let mut packets = packets.split(' ').map(|text| packet(proto, text));
     let first = packets
         .next()
-        .map(|(flow, direction)| first_status(&flow, direction != 0, 0))
+        .map(|(flow, direction)| first_status(&flow, !direction.is_empty(), 0))
         .unwrap_or_default();
     packets
         .zip(1..)
@@ -73,17 +75,17 @@ fn tcp_goes_through_the_states_of_netfilter() {
         ("<A >A", CtState::ESTABLISHED),
     ] {
         assert_eq!(
-            after(PROTO_TCP, 0, packets).state.name(),
+            after(PROTO_TCP, NO_FLAGS, packets).state.name(),
             state.name(),
             "{packets}"
         );
     }
     assert_eq!(
-        after(PROTO_TCP, CT_ONE_WAY, ">S >A >DA").state,
+        after(PROTO_TCP, CtEntryFlags::ONE_WAY, ">S >A >DA").state,
         CtState::ONE_WAY
     );
     assert_eq!(
-        after(PROTO_TCP, CT_ONE_WAY, ">S >A >FA").state,
+        after(PROTO_TCP, CtEntryFlags::ONE_WAY, ">S >A >FA").state,
         CtState::TIME_WAIT
     );
 }
@@ -91,7 +93,7 @@ fn tcp_goes_through_the_states_of_netfilter() {
 #[test]
 fn udp_is_a_stream_two_seconds_after_a_reply() {
     let states = ["> > > > > > > > > > >", "> < > <", "> < > < > < > < > <"]
-        .map(|all| after(PROTO_UDP, 0, all).state);
+        .map(|all| after(PROTO_UDP, NO_FLAGS, all).state);
     assert_eq!(
         states,
         [CtState::UNREPLIED, CtState::REPLIED, CtState::STREAM]
@@ -102,7 +104,7 @@ fn udp_is_a_stream_two_seconds_after_a_reply() {
 fn only_unanswered_data_shortens_the_timeout() {
     let mut timeouts = [1_000; 32];
     timeouts[usize::from(CtState::UNACKNOWLEDGED.0)] = 10;
-    let is_alive = |packets| ticks_left(after(PROTO_TCP, 0, packets), &timeouts, 100) >= 0;
+    let is_alive = |packets| ticks_left(after(PROTO_TCP, NO_FLAGS, packets), &timeouts, 100) >= 0;
     assert!(!is_alive(">S <SA >A <DA <DA <DA <DA") && !is_alive(">S <SA >DA >DA >DA"));
     assert!(is_alive(">S <SA >A <DA <DA <DA <DA >A") && is_alive(">S <SA >A >A >A >A"));
 }
@@ -122,7 +124,7 @@ fn a_timeout_survives_the_wrap_of_the_clock() {
 
 #[test]
 fn a_rst_or_fin_far_from_the_window_changes_nothing() {
-    let open = after(PROTO_TCP, 0, ">S <SA >A");
+    let open = after(PROTO_TCP, NO_FLAGS, ">S <SA >A");
     for (text, seq, ends) in [
         (">R", 0xffff, true),
         (">R", 1, true),
@@ -136,7 +138,7 @@ fn a_rst_or_fin_far_from_the_window_changes_nothing() {
                 seq,
                 ..packet(PROTO_TCP, text).0
             },
-            0,
+            NO_FLAGS,
             0xffff,
             3,
         );
@@ -156,9 +158,9 @@ fn guessed_numbers_neither_complete_a_handshake_nor_shorten_a_timeout() {
     let answers =
         [9, 9, 501].map(|ack| note_ack(&mut acks, CtState::SYN_RECV, &with(">A", 7, ack), false));
     assert_eq!(answers, [None, None, Some(7)]);
-    let open = after(PROTO_TCP, 0, ">S <SA >A");
+    let open = after(PROTO_TCP, NO_FLAGS, ">S <SA >A");
     assert_eq!(
-        advance(open, &with(">DA", 99, 501), 0, 7, 9).flags,
+        advance(open, &with(">DA", 99, 501), NO_FLAGS, 7, 9).flags,
         open.flags
     );
 }
@@ -175,10 +177,11 @@ fn one_pod_has_200_000_connections_and_its_namespace_leaves_room_for_others() {
 proptest! {
     #[test]
     fn exactly_the_connections_that_are_not_closed_are_charged(packets: [(u8, bool); 12]) {
-        let mut status = after(PROTO_TCP, 0, ">S");
+        let mut status = after(PROTO_TCP, NO_FLAGS, ">S");
         for (now, (tcp_flags, is_reply)) in (0..).zip(packets) {
-            status = advance(status, &Flow { tcp_flags, has_data: true, ..Flow::default() }, is_reply.into(), 0, now);
-            prop_assert_eq!(status.flags & CT_CHARGED == 0, is_closed(status.state));
+            let flow = Flow { tcp_flags, has_data: true, ..Flow::default() };
+            status = advance(status, &flow, CtEntryFlags::REPLY.when(is_reply), 0, now);
+            prop_assert_eq!(!status.flags.contains(CtStatusFlags::CHARGED), is_closed(status.state));
         }
     }
 }

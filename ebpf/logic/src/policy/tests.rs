@@ -97,9 +97,9 @@ impl Node {
     fn evaluate_policy(&self, tuple: Tuple, opened: Option<bool>) -> Verdict {
         let end = |addr: Ip| End {
             flags: if addr == B.into() {
-                EP_INGRESS | EP_EGRESS
+                EndpointFlags::INGRESS_POLICY | EndpointFlags::EGRESS_POLICY
             } else {
-                0
+                EndpointFlags::empty()
             },
             ..End::default()
         };

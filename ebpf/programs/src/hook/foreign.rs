@@ -3,7 +3,7 @@
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use skep_abi::{CT_SNAT, CtKind, TcProgram, ZONE_FOREIGN};
+use skep_abi::{CtEntryFlags, CtKind, RemoteFlags, TcProgram, ZONE_FOREIGN};
 use skep_logic::{Malformed, Packet as _};
 
 use crate::context::Context;
@@ -37,7 +37,8 @@ fn in_zone(skb: Skb, cx: &mut Context, stage: impl FnOnce(Skb, &mut Context) -> 
     }
     clear_endpoint(&mut cx.dst);
     parse::fragment(skb, cx)?;
-    (cx.flow.tuple.zone, cx.remote) = (ZONE_FOREIGN, 0);
+    cx.flow.tuple.zone = ZONE_FOREIGN;
+    cx.remote = RemoteFlags::empty();
     track::track_packet(cx);
     let step = stage(skb, cx);
     cx.flow.tuple.zone = 0;
@@ -53,7 +54,7 @@ fn send(skb: Skb, cx: &mut Context) -> Step {
     }
     translate::avoid_collision(skb, cx)?;
     translate::before_policy(skb, cx)?;
-    if !cx.conn.is(CtKind::SERVICE) || cx.conn.entry.flags & CT_SNAT == 0 {
+    if !cx.conn.is(CtKind::SERVICE) || !cx.conn.entry.flags.contains(CtEntryFlags::SNAT) {
         return Ok(());
     }
     // The pod is its own backend. The stack would drop a packet that has the node's address.

@@ -3,7 +3,7 @@
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use skep_abi::{
-    CONFIG_FOREIGN, CT_SNAT, CtKind, FLOW_REFUSED, Metric, PROTO_ICMPV6, PROTO_SCTP, PROTO_UDP,
+    ConfigFlags, CtEntryFlags, CtKind, FlowVerdict, Metric, PROTO_ICMPV6, PROTO_SCTP, PROTO_UDP,
     REASON_UNKNOWN_PORT, TcProgram,
 };
 use skep_global::global;
@@ -97,7 +97,7 @@ fn receive(skb: Skb, cx: &mut Context) -> Step {
     }
     enforce::pods::check(skb, cx)?;
     translate::after_policy(skb, cx)?;
-    let has_snat = cx.conn.entry.flags & CT_SNAT != 0;
+    let has_snat = cx.conn.entry.flags.contains(CtEntryFlags::SNAT);
     if cx.is_to_pod() {
         route::route_to_pod(skb, cx)
     } else if cx.conn.is_reply() && has_snat {
@@ -153,7 +153,7 @@ fn host_egress(ctx: TcContext) -> i32 {
             && cx.egress.addr != cx.ip.src
             && !is_secondary(skb.ifindex());
         if has_egress || cx.is_from_pod() {
-            return if remote_flags(&cx.ip.dst) == 0 {
+            return if remote_flags(&cx.ip.dst).is_empty() {
                 masquerade::masquerade(skb, cx, has_egress)
             } else {
                 Ok(())
@@ -226,7 +226,7 @@ fn translate_for_host(skb: Skb, cx: &mut Context) -> Step {
         return Ok(());
     }
     track::track_packet(cx);
-    if is_own || cx.is_on(CONFIG_FOREIGN) || is_secondary(skb.ingress_ifindex()) {
+    if is_own || cx.is_on(ConfigFlags::FOREIGN) || is_secondary(skb.ingress_ifindex()) {
         translate::avoid_collision(skb, cx)?;
     }
     if has_no_socket {
@@ -246,6 +246,6 @@ fn refuse_unknown_port(skb: Skb, cx: &mut Context) -> Step {
     if !is_service_address(&Services::OUTSIDE, cx.ip.dst) || !is_of_stack(&cx.ip.src) {
         return Ok(());
     }
-    report_packet(cx, FLOW_REFUSED, REASON_UNKNOWN_PORT);
+    report_packet(cx, FlowVerdict::REFUSED, REASON_UNKNOWN_PORT);
     reject(skb, cx, Cause::PORT)
 }

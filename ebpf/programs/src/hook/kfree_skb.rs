@@ -5,7 +5,7 @@ use aya_ebpf::macros::{btf_map, raw_tracepoint};
 use aya_ebpf::programs::RawTracePointContext;
 use skep_abi::{
     Be16, Endpoint, FlowEvent, Ip, KernelLayout, NODE_POD, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
-    PodNetns, REMOTE_NODE, SCOPE_EXTERNAL, Svc, SvcKey,
+    PodNetns, RemoteFlags, SCOPE_EXTERNAL, Svc, SvcKey,
 };
 use skep_global::global;
 use skep_logic::{ETH_LEN, IpHeader, Packet as _, Part, find};
@@ -124,5 +124,5 @@ fn is_of_endpoint(addr: &Ip, id: u32) -> bool {
 fn is_tunneled(event: &FlowEvent) -> bool {
     event.proto == PROTO_UDP
         && event.dst_port == tunnel_port()
-        && remote_flags(&event.src) & REMOTE_NODE != 0
+        && remote_flags(&event.src).contains(RemoteFlags::NODE)
 }

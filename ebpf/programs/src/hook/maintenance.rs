@@ -3,7 +3,7 @@
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use skep_abi::{CT_SWEEP_ROWS, CtImport, CtKind, CtSweep, REMOTE_PODS, TcProgram};
+use skep_abi::{CT_SWEEP_ROWS, CtImport, CtKind, CtSweep, RemoteFlags, TcProgram};
 use skep_global::global;
 use skep_logic::ETH_LEN;
 
@@ -54,7 +54,7 @@ fn ct_import(ctx: TcContext) -> i32 {
             cx.clash.release();
         }
         let from = remote_flags(&cx.flow.tuple.src);
-        if find_endpoint(&cx.flow.tuple.src, &mut cx.src) || from & REMOTE_PODS != 0 {
+        if find_endpoint(&cx.flow.tuple.src, &mut cx.src) || from.contains(RemoteFlags::PODS) {
             cx.conn.entry.ifindex = 0;
         }
         track::choose_owners(

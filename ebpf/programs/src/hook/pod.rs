@@ -3,7 +3,7 @@
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use aya_log_ebpf::info;
-use skep_abi::{CONFIG_DEBUG, CtKind, Metric, REMOTE_PODS, REMOTE_TUNNEL, TcProgram};
+use skep_abi::{ConfigFlags, CtKind, Metric, RemoteFlags, TcProgram};
 use skep_global::global;
 use skep_logic::Part;
 
@@ -35,7 +35,7 @@ fn send(skb: Skb, cx: &mut Context) -> Step {
     drop_if(!parse::headers(skb, cx)?, Metric::DropNotUnicast)?;
     classify::from_pod(skb, cx)?;
     parse::fragment(skb, cx)?;
-    let may_be_service = cx.remote & REMOTE_PODS == 0;
+    let may_be_service = !cx.remote.contains(RemoteFlags::PODS);
     if may_be_service || track::is_needed(cx) {
         track::track_packet(cx);
         if may_be_service {
@@ -50,7 +50,7 @@ fn send(skb: Skb, cx: &mut Context) -> Step {
     track::note_untracked(cx);
     if cx.is_to_pod() {
         note_decision(skb, cx, Metric::LocalDelivery);
-        if cx.is_on(CONFIG_DEBUG) {
+        if cx.is_on(ConfigFlags::DEBUG) {
             log_delivery(cx);
         }
         route::route_to_pod(skb, cx)
@@ -99,7 +99,7 @@ fn pod_netkit(ctx: TcContext) -> i32 {
         let is_plain = parse::headers(skb, cx) == Ok(true)
             && cx.ip.part == Part::Whole
             && classify::from_pod(skb, cx).is_ok()
-            && cx.remote & (REMOTE_PODS | REMOTE_TUNNEL) == REMOTE_PODS
+            && cx.remote & (RemoteFlags::PODS | RemoteFlags::TUNNEL) == RemoteFlags::PODS
             && !cx.is_to_pod()
             && !track::is_needed(cx);
         if !(is_plain && route::find(skb, cx) && INTERFACES.contains(cx.route.fib.ifindex)) {

@@ -11,11 +11,9 @@ use aya_ebpf::{
 };
 use aya_log_ebpf::info;
 use skep_abi::{
-    Be16, CONFIG_DEBUG, CONFIG_DRAINING, CONFIG_FOLLOWED, CONFIG_INHERITS, CONFIG_WATCHED,
-    FLOW_DECIDED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, Metric, Origin, PARKING_PORT,
-    PROTO_TCP, PROTO_UDP, REASON_UNKNOWN_PORT, SCOPE_EXTERNAL, SOCK_COUNTED, SOCK_SLEEPS,
-    SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_SLEEPS, SockOrigin, SvcKey, Tuple, UdpOriginKey,
-    is_daemon_thread,
+    Be16, ConfigFlags, FlowEvent, FlowVerdict, Ip, Ip4, Metric, Origin, PARKING_PORT, PROTO_TCP,
+    PROTO_UDP, REASON_UNKNOWN_PORT, SCOPE_EXTERNAL, SockFlags, SockOrigin, SockTransport, SvcFlags,
+    SvcKey, TcpConnect, Tuple, UdpOriginKey, is_daemon_thread,
 };
 use skep_global::global;
 use skep_logic::{
@@ -77,7 +75,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
                     self.remember(&dst, &chosen);
                 } else {
                     self.store(&dst, &chosen);
-                    if is_on(CONFIG_FOLLOWED) {
+                    if is_on(ConfigFlags::FOLLOWED) {
                         report_call(self.0.sock_addr, &dst, &chosen, TRANSLATED);
                     }
                 }
@@ -220,7 +218,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
 
     #[inline(always)]
     fn redirect(&self, dst: &Destination, chosen: &ChosenBackend) -> SockVerdict {
-        if is_on(CONFIG_DEBUG) {
+        if is_on(ConfigFlags::DEBUG) {
             if V6 {
                 log_redirect6(dst, chosen)
             } else {
@@ -243,7 +241,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
             why as u32
         };
         report_call(self.0.sock_addr, dst, chosen, reason);
-        if is_on(CONFIG_DEBUG) {
+        if is_on(ConfigFlags::DEBUG) {
             if V6 {
                 log_refusal6(dst, why as u32)
             } else {
@@ -297,7 +295,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
         let same_backend = origin.backend == chosen.addr && origin.backend_port == chosen.port;
         let same =
             origin.service == chosen.service && origin.addr == dst.addr && origin.port == dst.port;
-        if same && same_backend && origin.row == chosen.row {
+        if same && same_backend && origin.transport.row() == chosen.row {
             return;
         }
         if !chosen.is_previous {
@@ -314,7 +312,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     #[inline(always)]
     fn note_translation(&self, dst: &Destination, chosen: &ChosenBackend) {
         add_stat(chosen.service, FLOW, 0);
-        if is_on(CONFIG_WATCHED) {
+        if is_on(ConfigFlags::WATCHED) {
             report_call(self.0.sock_addr, dst, chosen, 0);
         }
     }
@@ -336,7 +334,7 @@ fn set_aside(ctx: *mut bpf_sock_addr, origin: &SockOrigin, is_frontend: bool) {
         addr: *to.0,
         port: to.1,
         pad: 0,
-        row: origin.row,
+        row: origin.transport.row(),
     };
     if origin.backend_port.get() != 0 && UDP_ORIGIN.read_or_default(key) != other {
         let _ = UDP_ORIGIN.write(key, other, 0);
@@ -383,11 +381,11 @@ fn report_call(ctx: *mut bpf_sock_addr, dst: &Destination, chosen: &ChosenBacken
     // SAFETY: the helper reads the context that it is given.
     let netns = unsafe { bpf_get_netns_cookie(ctx.cast()) };
     let verdict = match reason {
-        0 => FLOW_FORWARDED,
-        TRANSLATED => FLOW_DECIDED,
-        _ => FLOW_REFUSED,
+        0 => FlowVerdict::FORWARDED,
+        TRANSLATED => FlowVerdict::DECIDED,
+        _ => FlowVerdict::REFUSED,
     };
-    let (addr, dst_port, service_port) = if verdict == FLOW_REFUSED {
+    let (addr, dst_port, service_port) = if verdict == FlowVerdict::REFUSED {
         (dst.addr, dst.port, Be16::new(0))
     } else {
         (chosen.addr, chosen.port, dst.port)
@@ -465,10 +463,10 @@ fn origin(dst: &Destination, chosen: &ChosenBackend) -> SockOrigin {
         port: dst.port,
         backend_port: chosen.port,
         service: chosen.service,
-        row: if dst.proto == PROTO_UDP {
-            chosen.row
+        transport: if dst.proto == PROTO_UDP {
+            SockTransport::of_row(chosen.row)
         } else {
-            now_us() | u32::from(chosen.flags)
+            SockTransport::of_connect(TcpConnect::new(now_us(), chosen.flags))
         },
     }
 }
@@ -482,7 +480,9 @@ fn find_last_backend(ctx: *mut bpf_sock_addr, dst: &Destination, last: &mut Chos
         return;
     };
     if origin.addr == dst.addr && origin.port == dst.port {
-        (last.addr, last.port, last.row) = (origin.backend, origin.backend_port, origin.row);
+        last.addr = origin.backend;
+        last.port = origin.backend_port;
+        last.row = origin.transport.row();
     } else {
         let earlier = UDP_ORIGIN.read_or_default(udp_key(&socket, dst.addr, dst.port, true));
         (last.addr, last.port, last.row) = (earlier.addr, earlier.port, earlier.row);
@@ -508,8 +508,7 @@ struct Destination {
 struct ChosenBackend {
     addr: Ip,
     port: Be16,
-    /// [`SOCK_COUNTED`] and [`SOCK_SLEEPS`].
-    flags: u8,
+    flags: SockFlags,
     /// Whether the socket has used it for this destination before.
     is_previous: bool,
     service: u32,
@@ -567,7 +566,7 @@ fn find_called_service(
     };
     if find(&services, &mut found.key, &mut found.picked.frontend) {
         // The addresses of nodes need a permission of their own, and Ingresses use them.
-        let is_exempt = found.picked.frontend.flags & SVC_EXTERNAL_IP != 0
+        let is_exempt = found.picked.frontend.flags.contains(SvcFlags::EXTERNAL_IP)
             && is_daemon()
             && !is_node(&dst.addr);
         return if is_exempt {
@@ -632,7 +631,7 @@ fn choose_from_service(
             (picked.addr, picked.port, picked.service, picked.row) =
                 (backend.addr, backend.port, backend.service, *row);
             picked.flags |=
-                u8::from(frontend.flags & SVC_LEAST_CONNECTIONS != 0) * SOCK_COUNTED as u8;
+                SockFlags::COUNTED.when(frontend.flags.contains(SvcFlags::LEAST_CONNECTIONS));
             Lookup::Backend
         }
         Selection::NotService => Lookup::NotService,
@@ -653,8 +652,8 @@ fn is_per_packet(ctx: *mut bpf_sock_addr, dst: &Destination, connects: bool) -> 
     let netns = unsafe { bpf_get_netns_cookie(ctx.cast()) };
     // SAFETY: the pointer is not used.
     let is_new = || unsafe { SOCK_ORIGIN.get_ptr_mut(&SockAddrContext::new(ctx)) }.is_null();
-    if (config.flags & CONFIG_DRAINING != 0 && (connects || is_new()))
-        || (config.flags & CONFIG_INHERITS != 0
+    if (config.flags.contains(ConfigFlags::DRAINING) && (connects || is_new()))
+        || (config.flags.contains(ConfigFlags::INHERITS)
             && dst.proto == PROTO_UDP
             && has_inherited_flow(ctx, dst, netns))
     {
@@ -706,7 +705,7 @@ fn is_diverted(found: &FoundService, chosen: &mut ChosenBackend) -> bool {
     if found.key.proto != PROTO_TCP {
         note_use(frontend.service);
     }
-    chosen.flags = SOCK_SLEEPS as u8;
+    chosen.flags = SockFlags::SLEEPS;
     false
 }
 
@@ -744,7 +743,8 @@ fn choose_backend(
         Lookup::NotService => Lookup::NotService,
         _ if is_per_packet(ctx.sock_addr, dst, connects) => Lookup::NotService,
         Lookup::Backend
-            if found.picked.frontend.flags & SVC_SLEEPS != 0 && is_diverted(&found, chosen) =>
+            if found.picked.frontend.flags.contains(SvcFlags::SLEEPS)
+                && is_diverted(&found, chosen) =>
         {
             divert_call(ctx.sock_addr, dst, chosen)
         }

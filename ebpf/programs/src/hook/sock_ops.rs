@@ -13,9 +13,8 @@ use aya_ebpf::{
     programs::SockOpsContext,
 };
 use skep_abi::{
-    BackendKey, Be16, CONFIG_METERED, CONFIG_WATCHED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip,
-    Ip4, PROTO_TCP, REASON_RESET, REASON_UNANSWERED, REMOTE_NODE, REMOTE_PODS, SOCK_COUNTED,
-    SOCK_SLEEPS, SockOrigin, TrafficBytes, TrafficKey,
+    BackendKey, Be16, ConfigFlags, FlowEvent, FlowVerdict, Ip, Ip4, PROTO_TCP, REASON_RESET,
+    REASON_UNANSWERED, RemoteFlags, SockFlags, SockOrigin, TcpConnect, TrafficBytes, TrafficKey,
 };
 
 use crate::kernel::coarse_ns;
@@ -60,14 +59,14 @@ fn sock_ops(mut ctx: SockOpsContext) -> u32 {
 fn begin(ctx: &mut SockOpsContext) {
     if let Some(origin) = stored(
         ctx,
-        if is_on(CONFIG_WATCHED) {
+        if is_on(ConfigFlags::WATCHED) {
             BPF_SK_STORAGE_GET_F_CREATE
         } else {
             0
         },
     ) {
         if origin.service == 0 {
-            origin.row = now_us();
+            *origin.transport.connect_mut() = TcpConnect::new(now_us(), SockFlags::empty());
         } else {
             attempted(&backend(origin));
         }
@@ -99,25 +98,34 @@ fn establish(ctx: &mut SockOpsContext) {
         (service, service_port, follows_state) = (
             origin.service,
             origin.port,
-            origin.row & (SOCK_COUNTED | SOCK_SLEEPS) != 0,
+            origin
+                .transport
+                .connect()
+                .flags()
+                .intersects(SockFlags::COUNTED | SockFlags::SLEEPS),
         );
         answered(&backend(origin));
-        if origin.row & SOCK_SLEEPS != 0 {
+        if origin
+            .transport
+            .connect()
+            .flags()
+            .contains(SockFlags::SLEEPS)
+        {
             note_use(service);
         }
         add_stat(service, ESTABLISHED, latency_us);
     }
-    if is_on(CONFIG_WATCHED) {
+    if is_on(ConfigFlags::WATCHED) {
         let event = FlowEvent {
             service,
             latency_us,
             service_port,
-            verdict: FLOW_FORWARDED,
+            verdict: FlowVerdict::FORWARDED,
             ..FlowEvent::default()
         };
         report(&mut with_ends(ctx, event));
     }
-    set_callbacks(ctx, follows_state || is_on(CONFIG_METERED));
+    set_callbacks(ctx, follows_state || is_on(ConfigFlags::METERED));
 }
 
 #[inline(always)]
@@ -141,10 +149,16 @@ fn end(ctx: &mut SockOpsContext) {
     let was_established = ctx.arg(0) != BPF_TCP_SYN_SENT;
     if let Some(origin) = stored(ctx, 0) {
         if is_counted(origin) {
-            origin.row &= !SOCK_COUNTED;
+            origin.transport.connect_mut().remove(SockFlags::COUNTED);
             count_connection(&backend(origin), -1);
         }
-        if origin.row & SOCK_SLEEPS != 0 && was_established {
+        if origin
+            .transport
+            .connect()
+            .flags()
+            .contains(SockFlags::SLEEPS)
+            && was_established
+        {
             note_use(origin.service);
         }
     }
@@ -158,7 +172,7 @@ fn end(ctx: &mut SockOpsContext) {
 fn settle_socket(ctx: &mut SockOpsContext) {
     let ops = ctx.ops;
     // SAFETY: the context is valid for the whole program.
-    if unsafe { (*ops).data_segs_in | (*ops).data_segs_out } == 0 || !is_on(CONFIG_METERED) {
+    if unsafe { (*ops).data_segs_in | (*ops).data_segs_out } == 0 || !is_on(ConfigFlags::METERED) {
         return;
     }
     // SAFETY: as above.
@@ -179,12 +193,12 @@ fn settle_socket(ctx: &mut SockOpsContext) {
     if service == 0 {
         let place = remote_flags(&key.server);
         // A connection whose packets are translated is counted in the connection table.
-        if place & REMOTE_PODS == 0
+        if !place.contains(RemoteFlags::PODS)
             && (key.server.is_loopback() || is_frontend_for_pods(&key.server, port))
         {
             return;
         }
-        if place & (REMOTE_PODS | REMOTE_NODE) == 0 {
+        if !place.intersects(RemoteFlags::PODS | RemoteFlags::NODE) {
             key.server = Ip::NONE;
         }
     }
@@ -198,7 +212,11 @@ const fn backend(origin: &SockOrigin) -> BackendKey {
 
 #[inline(always)]
 const fn is_counted(origin: &SockOrigin) -> bool {
-    origin.row & SOCK_COUNTED != 0
+    origin
+        .transport
+        .connect()
+        .flags()
+        .contains(SockFlags::COUNTED)
 }
 
 /// Microseconds from the first SYN to its answer. Without a retransmit, this is the kernel's first
@@ -209,7 +227,7 @@ fn latency(ctx: &SockOpsContext, origin: &SockOrigin) -> u32 {
     // SAFETY: the context is valid for the whole program.
     let (repeated, srtt_us) = unsafe { ((*ctx.ops).total_retrans != 0, (*ctx.ops).srtt_us) };
     let latency_us = if repeated || srtt_us == 0 {
-        now_us().wrapping_sub(origin.row)
+        origin.transport.connect().age_us(now_us())
     } else {
         srtt_us >> SRTT_SHIFT
     };
@@ -235,14 +253,14 @@ fn fail(ctx: &mut SockOpsContext) {
         service,
         service_port,
         reason,
-        verdict: FLOW_REFUSED,
+        verdict: FlowVerdict::REFUSED,
         ..FlowEvent::default()
     };
     let event = &mut with_ends(ctx, event);
     if service != 0 || (is_answered && is_pods(&event.dst)) {
         keep_event(event, &event.src, coarse_ns());
     }
-    if is_on(CONFIG_WATCHED) {
+    if is_on(ConfigFlags::WATCHED) {
         report(event);
     }
 }
@@ -301,8 +319,7 @@ fn stored(ctx: &mut SockOpsContext, flags: u32) -> Option<&mut SockOrigin> {
 }
 
 /// The low 32 bits of the monotonic clock in microseconds, precise to a tick of some milliseconds.
-/// [`SOCK_COUNTED`] and [`SOCK_SLEEPS`] are clear.
 #[inline(always)]
 pub fn now_us() -> u32 {
-    (coarse_ns() / 1_000) as u32 & !(SOCK_COUNTED | SOCK_SLEEPS)
+    (coarse_ns() / 1_000) as u32
 }

@@ -1,6 +1,6 @@
 //! What all tc programs with a pipeline share.
 
-use skep_abi::{CtKind, FLOW_DROPPED, Metric, TcProgram};
+use skep_abi::{CtKind, FlowVerdict, Metric, TcProgram};
 use skep_global::global;
 use skep_logic::Cause;
 
@@ -55,6 +55,6 @@ pub fn conclude(skb: Skb, cx: &mut Context, forwarded: Step) -> Step {
 #[global]
 fn drop_packet(skb: Skb, cx: &mut Context, reason: u32) -> i32 {
     cx.count_by_number(skb, reason);
-    report_packet(cx, FLOW_DROPPED, reason);
+    report_packet(cx, FlowVerdict::DROPPED, reason);
     TC_DROP
 }

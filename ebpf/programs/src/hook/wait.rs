@@ -3,7 +3,7 @@
 use aya_ebpf::bindings::BPF_F_INGRESS;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use skep_abi::{CT_ENDED, CtKind, TcProgram};
+use skep_abi::{CtKind, CtStatusFlags, TcProgram};
 use skep_logic::Cause;
 
 use crate::context::Context;
@@ -38,7 +38,7 @@ fn send(skb: Skb, cx: &mut Context) -> Step {
     if cx.flow.opens {
         translate::service::connect_for_host(skb, cx)?;
     }
-    if !cx.conn.is(CtKind::SERVICE) || cx.conn.status.flags & CT_ENDED != 0 {
+    if !cx.conn.is(CtKind::SERVICE) || cx.conn.status.flags.contains(CtStatusFlags::ENDED) {
         return reject(skb, cx, Cause::PORT);
     }
     translate::before_policy(skb, cx)?;

@@ -7,9 +7,7 @@ use aya_ebpf::bindings::{xdp_action, xdp_md};
 use aya_ebpf::helpers::{bpf_xdp_get_buff_len, bpf_xdp_load_bytes, bpf_xdp_store_bytes};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
-use skep_abi::{
-    CONFIG_NODE_POLICY, CT_ENDED, CT_METERED, CT_SNAT, CtKind, Metric, PROTO_TCP, TcProgram,
-};
+use skep_abi::{ConfigFlags, CtEntryFlags, CtKind, CtStatusFlags, Metric, PROTO_TCP, TcProgram};
 use skep_global::global;
 use skep_logic::{
     ETH_LEN, Malformed, Packet, PacketMut, Part, TCP_FIN, TCP_RST, TCP_SYN, has_partial_checksum,
@@ -60,9 +58,9 @@ fn is_forwarded(cx: &mut Context, ifindex: u32) -> bool {
     cx.now = now();
     find_connection(&cx.flow.tuple, &mut cx.conn, cx.now)
         && cx.conn.is(CtKind::SERVICE)
-        && cx.conn.entry.flags & CT_SNAT != 0
+        && cx.conn.entry.flags.contains(CtEntryFlags::SNAT)
         && cx.conn.entry.ifindex == ifindex
-        && cx.conn.status.flags & CT_ENDED == 0
+        && !cx.conn.status.flags.contains(CtStatusFlags::ENDED)
         && (cx.conn.status.seen ^ cx.now) >> REFRESH_BITS == 0
         && (cx.overlay == 0 || cx.conn.entry.to.dst_port != tunnel_port())
         && (cx.conn.is_reply() || is_admitted(cx))
@@ -71,7 +69,7 @@ fn is_forwarded(cx: &mut Context, ifindex: u32) -> bool {
 /// Whether a client's packet needs none of the checks in tc.
 #[inline(always)]
 fn is_admitted(cx: &mut Context) -> bool {
-    !cx.is_on(CONFIG_NODE_POLICY) && (cx.ip.proto == PROTO_TCP || is_backend_listed(cx))
+    !cx.is_on(ConfigFlags::NODE_POLICY) && (cx.ip.proto == PROTO_TCP || is_backend_listed(cx))
 }
 
 #[global]
@@ -95,7 +93,7 @@ fn transmit(ctx: *mut xdp_md, cx: &mut Context) -> u32 {
         return xdp_action::XDP_PASS;
     }
     update_connection(&mut cx.conn, &cx.flow, cx.now);
-    if cx.conn.entry.flags & CT_METERED != 0 {
+    if cx.conn.entry.flags.contains(CtEntryFlags::METERED) {
         meter_frame(ctx, len, cx);
     }
     let hops = cx.ip.hops() - 1;

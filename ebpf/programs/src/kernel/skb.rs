@@ -36,7 +36,7 @@ pub mod mark {
 /// The `tc_index` of a packet that a pod has sent to the host.
 const FOR_HOST: u32 = 0x736b;
 /// The `tc_index` of a packet whose Service did not wake in time.
-const WAITED_IN_VAIN: u32 = 0x736c;
+const WAKE_TIMED_OUT: u32 = 0x736c;
 
 /// The packet of a tc program.
 #[derive(Clone, Copy)]
@@ -144,12 +144,12 @@ impl Skb {
     #[inline(always)]
     pub fn set_wait_expired(self) {
         // SAFETY: the context is valid for the whole program.
-        unsafe { (&raw mut (*self.0).tc_index).write_volatile(WAITED_IN_VAIN) };
+        unsafe { (&raw mut (*self.0).tc_index).write_volatile(WAKE_TIMED_OUT) };
     }
 
     #[inline(always)]
     pub fn is_wait_expired(self) -> bool {
-        self.tc_index() == WAITED_IN_VAIN
+        self.tc_index() == WAKE_TIMED_OUT
     }
 
     /// Whether the frame belongs to a VLAN interface above this one. Both interfaces' hooks see it.

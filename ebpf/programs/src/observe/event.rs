@@ -4,10 +4,7 @@
 use aya_ebpf::bindings::BPF_RB_NO_WAKEUP;
 use aya_ebpf::cty::c_void;
 use aya_ebpf::helpers::bpf_loop;
-use skep_abi::{
-    CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_FORWARDED, FlowEvent, Metric, PROTO_TCP,
-    WATCHES_MAX,
-};
+use skep_abi::{ConfigFlags, FlowEvent, FlowVerdict, Metric, PROTO_TCP, WATCHES_MAX};
 use skep_global::global;
 use skep_logic::{TCP_SYN, Transport, is_wanted};
 
@@ -22,17 +19,17 @@ use crate::observe::history::keep_event;
 #[inline(always)]
 pub fn note_decision(skb: Skb, cx: &mut Context, decision: Metric) {
     cx.count(skb, decision);
-    if cx.is_on(CONFIG_FOLLOWED)
+    if cx.is_on(ConfigFlags::FOLLOWED)
         && cx.flow.transport == Transport::Ports
         && (cx.ip.proto != PROTO_TCP || cx.flow.tcp_flags & TCP_SYN != 0)
     {
-        report_packet(cx, FLOW_DECIDED, decision as u32);
+        report_packet(cx, FlowVerdict::DECIDED, decision as u32);
     }
 }
 
 /// Reports what happened to a packet. A forwarded one opens a connection to a Service.
 #[global]
-pub fn report_packet(cx: &mut Context, verdict: u8, reason: u32) {
+pub fn report_packet(cx: &mut Context, verdict: FlowVerdict, reason: u32) {
     let event = &mut cx.event;
     let tuple = &cx.flow.tuple;
     let entry = &cx.conn.entry;
@@ -48,7 +45,7 @@ pub fn report_packet(cx: &mut Context, verdict: u8, reason: u32) {
     if cx.flow.transport == Transport::Ports {
         (event.src_port, event.dst_port) = (tuple.src_port, tuple.dst_port);
     }
-    if verdict == FLOW_FORWARDED {
+    if verdict == FlowVerdict::FORWARDED {
         (event.dst, event.dst_port) = (entry.to.dst, entry.to.dst_port);
         (event.service, event.service_port) = (entry.service, tuple.dst_port);
     }
@@ -65,10 +62,13 @@ struct Search {
 /// As [`report`], and keeps refusals and drops in the history.
 #[inline(always)]
 pub fn report_and_keep(event: &mut FlowEvent) {
-    if event.verdict & (FLOW_FORWARDED | FLOW_DECIDED) == 0 {
+    if !event
+        .verdict
+        .intersects(FlowVerdict::FORWARDED | FlowVerdict::DECIDED)
+    {
         keep_event(event, &event.src, coarse_ns());
     }
-    if is_on(CONFIG_WATCHED) {
+    if is_on(ConfigFlags::WATCHED) {
         report(event);
     }
 }

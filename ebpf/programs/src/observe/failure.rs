@@ -3,9 +3,9 @@
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
 use skep_abi::{
-    Be16, CONFIG_WATCHED, CtKind, FLOW_DROPPED, FLOW_REFUSED, FlowEvent, Ip,
-    KERNEL_EVENTS_PER_SECOND_MAX, KERNEL_LISTEN_OVERFLOW, Metric, PROTO_TCP, REASON_KERNEL,
-    REASON_PORT_UNREACHABLE, REASON_RESET, Tuple,
+    Be16, ConfigFlags, CtKind, FlowEvent, FlowVerdict, Ip, KERNEL_EVENTS_PER_SECOND_MAX,
+    KERNEL_LISTEN_OVERFLOW, Metric, PROTO_TCP, REASON_KERNEL, REASON_PORT_UNREACHABLE,
+    REASON_RESET, Tuple,
 };
 use skep_global::global;
 use skep_logic::{Packet as _, TCP_ACK, TCP_RST, Transport};
@@ -66,7 +66,7 @@ fn report_refusal(skb: Skb, cx: &mut Context) {
         proto: reply.proto,
         service: entry.service,
         service_port: entry.to.src_port,
-        verdict: FLOW_REFUSED,
+        verdict: FlowVerdict::REFUSED,
         reason,
         ..FlowEvent::default()
     };
@@ -147,11 +147,11 @@ pub fn note_kernel_drop(event: &mut FlowEvent, owner: &Ip, row: u32, bytes: u32)
             (*counter).bytes += u64::from(bytes);
         }
     }
-    (event.verdict, event.reason) = (FLOW_DROPPED, REASON_KERNEL + row);
+    (event.verdict, event.reason) = (FlowVerdict::DROPPED, REASON_KERNEL + row);
     // Tracing programs may not read the coarse clock.
     let now_ns = now_ns();
     keep_event(event, owner, now_ns);
-    if is_on(CONFIG_WATCHED) && may_report_drop(owner, (now_ns / NS_PER_SECOND) as u32) {
+    if is_on(ConfigFlags::WATCHED) && may_report_drop(owner, (now_ns / NS_PER_SECOND) as u32) {
         report(event);
     }
 }
@@ -159,7 +159,7 @@ pub fn note_kernel_drop(event: &mut FlowEvent, owner: &Ip, row: u32, bytes: u32)
 #[global]
 fn may_report_drop(owner: &Ip, now_s: u32) -> bool {
     // All hosts outside the cluster count as one.
-    let row = if remote_flags(owner) == 0 {
+    let row = if remote_flags(owner).is_empty() {
         0
     } else {
         hash(owner, Be16::new(0)) % RATE_ROWS

@@ -4,8 +4,8 @@
 
 use aya_ebpf::helpers::bpf_jiffies64;
 use skep_abi::{
-    FLOW_FORWARDED, FlowEvent, Ip, Metric, PROTO_SCTP, PROTO_TCP, PROTO_UDP, RECENT_GAP_ROW,
-    RECENT_PER_MINUTE_MAX, REMOTE_NODE, REMOTE_PODS, Recent, RecentKey, Tuple,
+    FlowEvent, FlowVerdict, Ip, Metric, PROTO_SCTP, PROTO_TCP, PROTO_UDP, RECENT_GAP_ROW,
+    RECENT_PER_MINUTE_MAX, Recent, RecentKey, RemoteFlags, Tuple,
 };
 use skep_global::global;
 use skep_logic::{TCP_ACK, TCP_SYN, Transport};
@@ -51,7 +51,7 @@ fn is_sample(cx: &mut Context) -> bool {
 #[global]
 fn keep_flow(tuple: &Tuple) {
     let proto = tuple.proto;
-    let verdict = FLOW_FORWARDED;
+    let verdict = FlowVerdict::FORWARDED;
     let mut key = RecentKey {
         src: tuple.dst,
         dst: tuple.src,
@@ -121,11 +121,12 @@ fn refresh(key: &RecentKey, more: u32, now_ns: u64) -> bool {
 /// Adds an entry within the sender's rate, so that no sender flushes the history.
 #[inline(always)]
 fn add(key: &RecentKey, sender: &Ip, first: u32, service: u32, time_ns: u64) {
-    let is_known = remote_flags(sender) & (REMOTE_PODS | REMOTE_NODE) != 0;
+    let is_known = remote_flags(sender).intersects(RemoteFlags::PODS | RemoteFlags::NODE);
     let [_, b, _, d] = if is_known { sender.words() } else { [0; 4] };
     let hash =
         (u64::from(b) << 32 | u64::from(d) ^ key.netns).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
-    let row = (hash as u32 & !1 | u32::from(key.verdict == FLOW_FORWARDED)) % (RECENT_GAP_ROW - 1);
+    let row = (hash as u32 & !1 | u32::from(key.verdict == FlowVerdict::FORWARDED))
+        % (RECENT_GAP_ROW - 1);
     let Some(rate) = RECENT_RATES.get_ptr_mut(row) else {
         return;
     };
@@ -142,7 +143,7 @@ fn add(key: &RecentKey, sender: &Ip, first: u32, service: u32, time_ns: u64) {
         count(Metric::FlowNotKept);
         if let Some(gap) = RECENT_RATES
             .get_ptr_mut(RECENT_GAP_ROW)
-            .filter(|_| key.verdict == FLOW_FORWARDED)
+            .filter(|_| key.verdict == FlowVerdict::FORWARDED)
         {
             // SAFETY: the pointer is valid for the row.
             unsafe { *gap = minutes + 1 };

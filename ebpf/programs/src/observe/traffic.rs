@@ -3,8 +3,8 @@
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use skep_abi::{
-    CONFIG_METERED, CT_CHAINED, CT_METERED, CtEntry, CtKind, Metric, OWNER_OUTSIDE, PROTO_TCP,
-    TrafficBytes, TrafficKey,
+    ConfigFlags, CtEntry, CtEntryFlags, CtKind, Metric, OWNER_OUTSIDE, PROTO_TCP, TrafficBytes,
+    TrafficKey,
 };
 use skep_global::global;
 use skep_logic::{Packet, Part, Transport};
@@ -22,12 +22,13 @@ pub fn choose_metering(cx: &mut Context) {
     let is_ours = match cx.conn.entry.kind {
         CtKind::SERVICE => cx.is_from_pod() || cx.new.owners[0] == OWNER_OUTSIDE,
         CtKind::MASQUERADE => {
-            cx.new.original.proto != PROTO_TCP && cx.conn.entry.flags & CT_CHAINED == 0
+            cx.new.original.proto != PROTO_TCP
+                && !cx.conn.entry.flags.contains(CtEntryFlags::CHAINED)
         }
         _ => false,
     };
-    if is_ours && cx.is_on(CONFIG_METERED) {
-        cx.conn.entry.flags |= CT_METERED;
+    if is_ours && cx.is_on(ConfigFlags::METERED) {
+        cx.conn.entry.flags |= CtEntryFlags::METERED;
     }
 }
 

@@ -1,10 +1,7 @@
 //! Stage 2: finds the pods at both ends, and validates the source address. Policies identify peers
 //! by that address.
 
-use skep_abi::{
-    CONFIG_ENCRYPTED, CONFIG_MASQUERADE, CONFIG_MIXED_ROUTING, Metric, PROTO_ICMPV6, PROTO_UDP,
-    REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL,
-};
+use skep_abi::{ConfigFlags, Metric, PROTO_ICMPV6, PROTO_UDP, RemoteFlags};
 use skep_global::global;
 use skep_logic::{Malformed, Packet as _, Transport};
 
@@ -14,9 +11,7 @@ use crate::kernel::tunnel::{tunnel_peer, tunnel_port};
 use crate::maps::config;
 use crate::rare::fragment::is_release;
 use crate::step::{Step, drop_if};
-use crate::table::address::{
-    IN_CLUSTER, find_egress, find_endpoint, is_pods, remote, remote_flags,
-};
+use crate::table::address::{find_egress, find_endpoint, is_pods, remote, remote_flags};
 
 /// A packet from a pod must have that pod's addresses.
 #[inline(always)]
@@ -46,16 +41,13 @@ pub fn from_pod(skb: Skb, cx: &mut Context) -> Step {
 #[inline(always)]
 pub fn from_interface(skb: Skb, cx: &mut Context) -> Step {
     find_endpoint(&cx.ip.dst, &mut cx.dst);
-    let is_spoofed = if cx.overlay == 0 || cx.is_on(CONFIG_MIXED_ROUTING) {
+    let is_spoofed = if cx.overlay == 0 || cx.is_on(ConfigFlags::MIXED_ROUTING) {
         is_of_local_pods(cx)
     } else {
-        let nodes = if cx.is_on(CONFIG_ENCRYPTED) && cx.is_to_pod() {
-            REMOTE_NODE
-        } else {
-            0
-        };
+        let nodes = RemoteFlags::NODE.when(cx.is_on(ConfigFlags::ENCRYPTED) && cx.is_to_pod());
         // `skep net explain` cannot make outer headers, so it runs this for the tunnel too.
-        skb.ifindex() != cx.overlay && remote_flags(&cx.ip.src) & (REMOTE_PODS | nodes) != 0
+        skb.ifindex() != cx.overlay
+            && remote_flags(&cx.ip.src).intersects(RemoteFlags::PODS | nodes)
     };
     drop_if(is_spoofed, Metric::DropPodSource)
 }
@@ -76,7 +68,7 @@ pub fn from_tunnel(skb: Skb, cx: &mut Context, is_ip: bool) -> Step {
         if skb.mark() == mark::DECRYPTED {
             skb.set_mark(0);
         } else {
-            drop_if(cx.is_on(CONFIG_ENCRYPTED), Metric::DropUnencrypted)?;
+            drop_if(cx.is_on(ConfigFlags::ENCRYPTED), Metric::DropUnencrypted)?;
         }
         // Other protocols have no use in the tunnel, and no source address to check.
         drop_if(!is_ip, Metric::DropTunnelSource)?;
@@ -93,10 +85,15 @@ pub fn from_tunnel(skb: Skb, cx: &mut Context, is_ip: bool) -> Step {
 
 #[global]
 fn may_tunnel(cx: &Context) -> bool {
-    match remote(&cx.ip.src).filter(|source| source.flags & (REMOTE_PODS | REMOTE_NODE) != 0) {
+    match remote(&cx.ip.src).filter(|source| {
+        source
+            .flags
+            .intersects(RemoteFlags::PODS | RemoteFlags::NODE)
+    }) {
         Some(source) if source.node == cx.node => true,
         source => remote(&cx.node).is_some_and(|node| {
-            node.flags & REMOTE_NODE != 0 && source.is_none_or(|source| source.id == node.id)
+            node.flags.contains(RemoteFlags::NODE)
+                && source.is_none_or(|source| source.id == node.id)
         }),
     }
 }
@@ -110,15 +107,15 @@ pub fn destination(cx: &mut Context, is_translated: bool) {
     } else {
         &cx.ip.dst
     };
-    cx.remote = 0;
+    cx.remote = RemoteFlags::empty();
     if find_endpoint(addr, &mut cx.dst) {
-        cx.remote = IN_CLUSTER | REMOTE_PODS;
+        cx.remote = RemoteFlags::IN_CLUSTER | RemoteFlags::PODS;
     } else if (cx.overlay != 0 || cx.is_from_pod())
         && let Some(prefix) = remote(addr)
     {
-        cx.remote = IN_CLUSTER
+        cx.remote = RemoteFlags::IN_CLUSTER
             | if cx.overlay == 0 {
-                prefix.flags & !REMOTE_TUNNEL
+                prefix.flags.difference(RemoteFlags::TUNNEL)
             } else {
                 prefix.flags
             };
@@ -137,7 +134,7 @@ pub fn has_tunnel_port(cx: &Context) -> bool {
 #[inline(always)]
 pub fn guard_tunnel(cx: &Context) -> Step {
     drop_if(
-        has_tunnel_port(cx) && cx.remote & REMOTE_PODS == 0,
+        has_tunnel_port(cx) && !cx.remote.contains(RemoteFlags::PODS),
         Metric::DropTunnelPort,
     )
 }
@@ -146,16 +143,19 @@ pub fn guard_tunnel(cx: &Context) -> Step {
 /// the node knows the pod CIDRs, that is true of all that its pods send (ADR 324).
 #[inline(always)]
 pub fn guard_encryption(cx: &Context) -> Step {
-    if !cx.is_on(CONFIG_ENCRYPTED) {
+    if !cx.is_on(ConfigFlags::ENCRYPTED) {
         return Ok(());
     }
     let to = remote_flags(&cx.ip.dst);
     let is_exposed = if cx.is_from_pod() {
-        to & REMOTE_NODE != 0 || !is_pods(&cx.ip.src)
+        to.contains(RemoteFlags::NODE) || !is_pods(&cx.ip.src)
     } else {
         has_tunnel_port(cx)
     };
-    drop_if(to & REMOTE_PODS != 0 || is_exposed, Metric::DropUnencrypted)
+    drop_if(
+        to.contains(RemoteFlags::PODS) || is_exposed,
+        Metric::DropUnencrypted,
+    )
 }
 
 /// Checks a packet from another host that the host stack may forward.
@@ -167,8 +167,9 @@ pub fn guard_transit(cx: &mut Context) -> Step {
         return drop_if(cx.ip.proto != PROTO_ICMPV6, Metric::DropNoRoute);
     }
     // A pod's packet that leaves through a node other than its gateway would keep its address.
-    let leaves =
-        cx.is_on(CONFIG_MASQUERADE) && is_pods(&cx.ip.src) && remote_flags(&cx.ip.dst) == 0;
+    let leaves = cx.is_on(ConfigFlags::MASQUERADE)
+        && is_pods(&cx.ip.src)
+        && remote_flags(&cx.ip.dst).is_empty();
     drop_if(
         leaves && !find_egress(&cx.ip.src, &mut cx.egress),
         Metric::DropNoGateway,

@@ -1,6 +1,6 @@
 //! Stage 7: hands the packet over, as a router does: to a local pod, a neighbour or the tunnel.
 
-use skep_abi::{CONFIG_ENCRYPTED, TUNNEL_MAC};
+use skep_abi::{ConfigFlags, TUNNEL_MAC};
 use skep_global::global;
 use skep_logic::set_hops;
 
@@ -24,7 +24,7 @@ pub fn to_pod(skb: Skb, cx: &mut Context) -> Step {
 #[inline(always)]
 pub fn to_next_hop(skb: Skb, cx: &mut Context, is_decided: bool) -> Step {
     hop(skb, cx)?;
-    if is_decided && !cx.is_on(CONFIG_ENCRYPTED) {
+    if is_decided && !cx.is_on(ConfigFlags::ENCRYPTED) {
         skb.set_mark(mark::DECIDED);
     }
     cx.route.redirect()

@@ -1,10 +1,7 @@
 //! Stage 6: finds the way to another host, by the host's routes but past its stack (ADR 84).
 
 use aya_ebpf::bindings::{BPF_FIB_LOOKUP_DIRECT, BPF_FIB_LOOKUP_OUTPUT, BPF_FIB_LOOKUP_SRC};
-use skep_abi::{
-    CONFIG_CUSTOM_ROUTING, CONFIG_EGRESS, CONFIG_FOREIGN, Ip, Ip4, Metric, REMOTE_NODE,
-    REMOTE_PODS, REMOTE_TUNNEL,
-};
+use skep_abi::{ConfigFlags, Ip, Ip4, Metric, RemoteFlags};
 use skep_global::global;
 use skep_logic::{Transport, set_hops};
 
@@ -26,25 +23,25 @@ const DSR_HOPS: u8 = 255;
 /// answers it, if it is too large, or has no route through an external interface.
 #[global]
 pub fn route_packet(skb: Skb, cx: &mut Context) -> Step {
-    if cx.remote & REMOTE_TUNNEL != 0
-        && (cx.remote & REMOTE_PODS == 0 || leads_to(skb, cx, cx.overlay))
+    if cx.remote.contains(RemoteFlags::TUNNEL)
+        && (!cx.remote.contains(RemoteFlags::PODS) || leads_to(skb, cx, cx.overlay))
     {
         tunnel(skb, cx)?;
     } else if find(skb, cx) {
         let is_uplink = INTERFACES.contains(cx.route.fib.ifindex);
-        let leaves = cx.is_from_pod() && cx.remote == 0;
+        let leaves = cx.is_from_pod() && cx.remote.is_empty();
         // The host's netfilter rules for a secondary interface must see the packets of pods.
         if (is_uplink && !(cx.is_from_pod() && is_secondary(cx.route.fib.ifindex)))
-            || cx.is_on(CONFIG_FOREIGN)
+            || cx.is_on(ConfigFlags::FOREIGN)
         {
             note_decision(skb, cx, Metric::PodToLink);
-            if leaves && cx.is_on(CONFIG_EGRESS) && !cx.conn.is_reply() {
+            if leaves && cx.is_on(ConfigFlags::EGRESS) && !cx.conn.is_reply() {
                 route_to_gateway(skb, cx)?;
             }
             // The kernel reports a dead neighbour only if it has routed the packet itself.
             if leaves
                 && cx.flow.opens
-                && !cx.is_on(CONFIG_CUSTOM_ROUTING)
+                && !cx.is_on(ConfigFlags::CUSTOM_ROUTING)
                 && cx.route.next_hop() == cx.ip.dst
             {
                 return deliver::hop(skb, cx)
@@ -89,7 +86,7 @@ pub fn route_to_pod(skb: Skb, cx: &mut Context) -> Step {
 /// Whether the route to a pod leads through the interface of Skep's own route.
 #[inline(always)]
 fn leads_to(skb: Skb, cx: &mut Context, ifindex: u32) -> bool {
-    !cx.is_on(CONFIG_CUSTOM_ROUTING) || is_route_unchanged(skb, cx, ifindex)
+    !cx.is_on(ConfigFlags::CUSTOM_ROUTING) || is_route_unchanged(skb, cx, ifindex)
 }
 
 #[global]
@@ -277,7 +274,7 @@ fn send_via(skb: Skb, cx: &mut Context) -> Step {
     if !find_via(skb, cx) {
         return Ok(());
     }
-    if cx.remote & REMOTE_TUNNEL == 0 {
+    if !cx.remote.contains(RemoteFlags::TUNNEL) {
         deliver::to_next_hop(skb, cx, true)
     } else {
         tunnel(skb, cx)
@@ -292,13 +289,13 @@ fn find_via(skb: Skb, cx: &mut Context) -> bool {
         return false;
     };
     (cx.remote, cx.node) = (prefix.flags, prefix.node);
-    cx.remote & REMOTE_TUNNEL != 0
+    cx.remote.contains(RemoteFlags::TUNNEL)
         || (cx
             .route
             .ask(skb.ifindex(), &via.any(), via, ANY_LEN)
             .find(skb, via, 0)
             && remote(&cx.route.next_hop())
-                .is_some_and(|next| next.flags & REMOTE_NODE != 0 && next.id == prefix.id))
+                .is_some_and(|next| next.flags.contains(RemoteFlags::NODE) && next.id == prefix.id))
 }
 
 /// Sends the packet through the tunnel, if it fits.
@@ -317,7 +314,7 @@ fn tunnel(skb: Skb, cx: &mut Context) -> Step {
 /// `overlay_egress` can fragment the packet itself.
 #[inline(always)]
 pub fn exceeded_tunnel_mtu(skb: Skb, cx: &Context) -> u16 {
-    let fits = cx.remote & REMOTE_TUNNEL == 0
+    let fits = !cx.remote.contains(RemoteFlags::TUNNEL)
         || (!cx.ip.unfragmented && (cx.node.is_v4() || is_splittable(skb)));
     if fits {
         0

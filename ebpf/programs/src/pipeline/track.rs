@@ -1,8 +1,8 @@
 //! Stage 3: finds and updates the packet's connection. Later stages add connections through it.
 
 use skep_abi::{
-    Be16, CONFIG_INHERITS, CT_CHAINED, CT_COUNTERS, CT_PICKED_UP, CT_SNAT, CtKind, Metric,
-    PROTO_TCP, PROTO_UDP, REMOTE_PODS, TcProgram, Tuple,
+    Be16, CT_COUNTERS, ConfigFlags, CtEntryFlags, CtKind, CtTransport, CtVerdict, Metric,
+    PROTO_TCP, PROTO_UDP, RemoteFlags, TcProgram, Tuple,
 };
 use skep_global::global;
 use skep_logic::{
@@ -79,7 +79,7 @@ pub fn track_packet(cx: &mut Context) {
 /// Leaves a trace of a pod's datagram that has no connection.
 #[inline(always)]
 pub fn note_untracked(cx: &Context) {
-    if cx.ip.proto == PROTO_UDP && cx.conn.is(CtKind::NONE) && cx.remote != 0 {
+    if cx.ip.proto == PROTO_UDP && cx.conn.is(CtKind::NONE) && !cx.remote.is_empty() {
         trace_datagram(&cx.flow.tuple);
     }
 }
@@ -105,10 +105,11 @@ pub fn prepare(skb: Skb, cx: &mut Context, kind: u8, is_reply: bool) {
     } else {
         cx.flow.tuple
     };
-    (cx.new.status, cx.new.verdict, cx.new.acks) =
-        (first_status(&cx.flow, is_reply, cx.now), 0, [0; 2]);
+    cx.new.status = first_status(&cx.flow, is_reply, cx.now);
+    cx.new.verdict = CtVerdict::empty();
+    cx.new.transport = CtTransport::default();
     let from = if cx.is_from_pod() {
-        REMOTE_PODS
+        RemoteFlags::PODS
     } else {
         remote_flags(&cx.ip.src)
     };
@@ -124,25 +125,21 @@ pub fn prepare(skb: Skb, cx: &mut Context, kind: u8, is_reply: bool) {
         !cx.is_inbound() && skb.is_from_host(),
         port.to_ne(),
     );
-    let ifindex = if cx.is_inbound() && from & REMOTE_PODS == 0 {
+    let ifindex = if cx.is_inbound() && !from.contains(RemoteFlags::PODS) {
         skb.ifindex()
     } else {
         0
     };
     let entry = &mut cx.conn.entry;
     entry.to.set(&cx.new.original);
-    let flags = if kind == CtKind::PLAIN.0 && cx.flow.is_midstream() {
-        CT_PICKED_UP
-    } else {
-        0
-    };
+    let flags = CtEntryFlags::PICKED_UP.when(kind == CtKind::PLAIN.0 && cx.flow.is_midstream());
     (entry.kind, entry.flags, entry.service, entry.ifindex) = (CtKind(kind), flags, 0, ifindex);
 }
 
 /// Charges a pod and its namespace for their connections. Other senders are too many, so each of
 /// their destinations has a share. `from` has the sender's [`remote_flags`].
 #[global]
-pub fn choose_owners(cx: &mut Context, from: u32, is_from_host: bool, dst_port: u32) {
+pub fn choose_owners(cx: &mut Context, from: RemoteFlags, is_from_host: bool, dst_port: u32) {
     let tuple = &cx.flow.tuple;
     let seed = seed();
     let hash = |word: u32, len: u32| {
@@ -152,12 +149,12 @@ pub fn choose_owners(cx: &mut Context, from: u32, is_from_host: bool, dst_port: 
     let target = tuple.dst.words()[3] ^ dst_port;
     let (group, member) = match from {
         _ if cx.is_from_pod() => (namespace(cx.src.namespace), cx.src.ifindex),
-        _ if from & REMOTE_PODS != 0 => (
+        _ if from.contains(RemoteFlags::PODS) => (
             namespace(peer(&tuple.src, u64::MAX).namespace),
             tuple.src.words()[3],
         ),
         _ if is_from_host => (HOST, target),
-        0 => (OUTSIDE, target),
+        _ if from.is_empty() => (OUTSIDE, target),
         _ => (OTHER_NODES, target),
     };
     cx.new.owners = [
@@ -246,7 +243,7 @@ fn allocate_port(skb: Skb, cx: &mut Context) -> Added {
             reserve(&cx.new.original, &cx.conn)
         };
     }
-    let may_keep = cx.conn.entry.flags & CT_SNAT == 0 && cx.conn.is(CtKind::SERVICE);
+    let may_keep = !cx.conn.entry.flags.contains(CtEntryFlags::SNAT) && cx.conn.is(CtKind::SERVICE);
     for attempt in 0..=PORT_TRIES {
         if attempt > 0 {
             choose_port(cx, attempt - 1);
@@ -288,8 +285,10 @@ fn prefers_own_port(cx: &Context) -> bool {
             )
         }),
         // A local pod's direct connections to the backend leave no trace, and would break.
-        CtKind::SERVICE if cx.conn.entry.flags & CT_SNAT == 0 => {
-            cx.is_inbound() || port < UNPRIVILEGED || (cx.ip.proto == PROTO_UDP && cx.remote != 0)
+        CtKind::SERVICE if !cx.conn.entry.flags.contains(CtEntryFlags::SNAT) => {
+            cx.is_inbound()
+                || port < UNPRIVILEGED
+                || (cx.ip.proto == PROTO_UDP && !cx.remote.is_empty())
         }
         _ => false,
     }
@@ -313,9 +312,9 @@ fn choose_port(cx: &mut Context, attempt: u32) {
 #[inline(always)]
 fn is_masqueraded(cx: &mut Context) -> bool {
     cx.hook == TcProgram::PodEgress
-        && cx.remote == 0
+        && cx.remote.is_empty()
         && find_connection(&cx.conn.entry.to, &mut cx.clash, cx.now)
-        && cx.clash.entry.flags & CT_CHAINED == 0
+        && !cx.clash.entry.flags.contains(CtEntryFlags::CHAINED)
 }
 
 /// Whether the port belongs to a frontend, a socket or an untracked flow. `cx.key` has the tuple
@@ -323,8 +322,9 @@ fn is_masqueraded(cx: &mut Context) -> bool {
 #[global]
 fn has_other_owner(skb: Skb, cx: &Context) -> bool {
     let to = &cx.conn.entry.to;
-    if cx.conn.entry.flags & CT_SNAT != 0 || !(cx.is_inbound() || cx.is_from_pod()) {
-        return is_of_host(skb, &cx.key) || (cx.is_on(CONFIG_INHERITS) && is_inherited(&cx.key));
+    if cx.conn.entry.flags.contains(CtEntryFlags::SNAT) || !(cx.is_inbound() || cx.is_from_pod()) {
+        return is_of_host(skb, &cx.key)
+            || (cx.is_on(ConfigFlags::INHERITS) && is_inherited(&cx.key));
     }
     if to.proto != PROTO_TCP {
         return to.proto == PROTO_UDP && cx.is_from_pod() && is_traced(to, cx.now);

@@ -7,7 +7,7 @@ pub mod masquerade;
 mod rewrite;
 pub mod service;
 
-use skep_abi::{CT_CHAINED, CT_SLEEPS, CT_SNAT, CtKind, Metric, TcProgram};
+use skep_abi::{CtEntryFlags, CtKind, Metric, TcProgram};
 use skep_global::global;
 use skep_logic::Cause;
 
@@ -28,7 +28,7 @@ pub fn before_policy(skb: Skb, cx: &mut Context) -> Step {
     match cx.conn.entry.kind {
         CtKind::MASQUERADE if cx.conn.is_reply() => {
             reverse(skb, cx)?;
-            if cx.conn.entry.flags & CT_CHAINED != 0 {
+            if cx.conn.entry.flags.contains(CtEntryFlags::CHAINED) {
                 track::track_packet(cx);
             }
             Ok(())
@@ -77,7 +77,7 @@ fn reverse(skb: Skb, cx: &mut Context) -> Step {
     }
     if cx.conn.entry.ifindex != 0 {
         clear_endpoint(&mut cx.dst);
-    } else if cx.conn.entry.flags & CT_SNAT != 0 {
+    } else if cx.conn.entry.flags.contains(CtEntryFlags::SNAT) {
         classify::destination(cx, true);
     }
     note_reply(skb, cx);
@@ -90,7 +90,7 @@ fn reverse(skb: Skb, cx: &mut Context) -> Step {
         },
     );
     rewrite_packet(skb, cx)?;
-    if cx.conn.entry.flags & CT_SLEEPS == 0 {
+    if !cx.conn.entry.flags.contains(CtEntryFlags::SLEEPS) {
         Ok(())
     } else {
         note_sleeper_reply(skb, cx)

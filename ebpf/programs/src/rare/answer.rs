@@ -76,7 +76,7 @@ pub fn answer_neighbour(skb: Skb, cx: &mut Context) -> Step {
     }
     asked.answer(&announced.mac, &mut cx.reply);
     replace_frame(skb, &cx.reply)?;
-    cx.count(skb, Metric::NeighbourReply);
+    cx.count(skb, Metric::NeighborReply);
     redirect(skb.ifindex())
 }
 

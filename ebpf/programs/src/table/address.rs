@@ -1,7 +1,9 @@
 //! Lookups by address and by interface.
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
-use skep_abi::{CONFIG_EGRESS, Egress, Endpoint, Interface, Ip, NODE_OWN, REMOTE_PODS, Remote};
+use skep_abi::{
+    ConfigFlags, Egress, Endpoint, EndpointFlags, Interface, Ip, NODE_OWN, Remote, RemoteFlags,
+};
 use skep_global::global;
 
 use crate::maps::{
@@ -21,7 +23,9 @@ pub fn find_endpoint(addr: &Ip, pod: &mut Endpoint) -> bool {
 /// Makes `pod` stand for an end that is no local pod.
 #[inline(always)]
 pub const fn clear_endpoint(pod: &mut Endpoint) {
-    (pod.ifindex, pod.flags, pod.netns) = (0, 0, 0);
+    pod.ifindex = 0;
+    pod.flags = EndpointFlags::empty();
+    pod.netns = 0;
 }
 
 /// Whether an address is the node's own.
@@ -44,19 +48,18 @@ pub fn remote(addr: &Ip) -> Option<&'static Remote> {
     IPCACHE.get(&Key::new(128, *addr))
 }
 
-/// Flag of [`remote_flags`]: the address has a prefix.
-pub const IN_CLUSTER: u32 = 1 << 16;
-
-/// The `REMOTE_*` flags of an address, and [`IN_CLUSTER`].
+/// The flags of an address's prefix, and [`RemoteFlags::IN_CLUSTER`].
 #[global]
-pub fn remote_flags(addr: &Ip) -> u32 {
-    remote(addr).map_or(0, |remote| remote.flags | IN_CLUSTER)
+pub fn remote_flags(addr: &Ip) -> RemoteFlags {
+    remote(addr).map_or(RemoteFlags::empty(), |remote| {
+        remote.flags | RemoteFlags::IN_CLUSTER
+    })
 }
 
 /// Whether it is the address of a pod, on any node.
 #[inline(always)]
 pub fn is_pods(addr: &Ip) -> bool {
-    remote_flags(addr) & REMOTE_PODS != 0
+    remote_flags(addr).contains(RemoteFlags::PODS)
 }
 
 /// Finds the node's addresses on an external interface.
@@ -80,5 +83,5 @@ fn has_secondary_row(ifindex: u32) -> bool {
 /// Finds the gateway of a pod, or an egress address that this node has.
 #[global]
 pub fn find_egress(addr: &Ip, egress: &mut Egress) -> bool {
-    is_on(CONFIG_EGRESS) && EGRESS.read(*addr, egress)
+    is_on(ConfigFlags::EGRESS) && EGRESS.read(*addr, egress)
 }

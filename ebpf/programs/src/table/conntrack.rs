@@ -5,8 +5,8 @@
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use skep_abi::{
-    BackendKey, CT_CHARGED, CT_COUNTED, CT_COUNTERS, CT_METERED, CT_REPLY, CT_TICK_BITS, CtEntry,
-    CtKind, CtRow, CtState, CtStatus, Ip, Metric, PROTO_TCP, Tuple, ZONE_NODE,
+    BackendKey, CT_COUNTERS, CT_TICK_BITS, CtEntry, CtEntryFlags, CtKind, CtRow, CtState, CtStatus,
+    CtStatusFlags, CtVerdict, Ip, Metric, PROTO_TCP, Tuple, ZONE_NODE,
 };
 use skep_global::global;
 use skep_logic::{
@@ -21,7 +21,7 @@ use crate::table::backend::count_connection;
 /// Rows that a new connection tries. With 95 % of them established, one in 500,000 finds none.
 const PROBES_MAX: u32 = 256;
 /// From this probe on, any connection that is not established makes room.
-const PROBES_POLITE: u32 = 128;
+const PROBES_BEFORE_EVICTION: u32 = 128;
 /// Probes after which an owner whose share is still used up gives up.
 const PROBES_EXHAUSTED: u32 = 32;
 const EEXIST: i32 = -17;
@@ -78,7 +78,8 @@ impl Row {
 impl Connection {
     #[inline(always)]
     pub const fn clear(&mut self) {
-        (self.entry.kind, self.entry.flags) = (CtKind::NONE, 0);
+        self.entry.kind = CtKind::NONE;
+        self.entry.flags = CtEntryFlags::empty();
     }
 
     #[inline(always)]
@@ -93,7 +94,7 @@ impl Connection {
 
     #[inline(always)]
     pub const fn is_reply(&self) -> bool {
-        self.entry.flags & CT_REPLY != 0
+        self.entry.flags.contains(CtEntryFlags::REPLY)
     }
 
     /// The backend of a Service's connection, which a packet with the tuple `key` has found.
@@ -108,7 +109,7 @@ impl Connection {
         BackendKey::new(self.entry.service, *addr, port)
     }
 
-    /// Accesses [`CtRow::backend`] or [`CtRow::verdict`].
+    /// Accesses [`CtRow::cache`] or [`CtRow::verdict`].
     #[inline(always)]
     pub fn with_row<T: Default>(&self, access: impl FnOnce(&mut CtRow) -> T) -> T {
         Row::at(self.entry.row)
@@ -119,8 +120,9 @@ impl Connection {
     /// [`CtRow::verdict`] without its stamp, if that is of this generation. Otherwise, other high
     /// bits are set.
     #[inline(always)]
-    pub fn verdict(&self, generation: u32) -> u32 {
-        self.with_row(|row| row.verdict) ^ verdict_stamp(generation, self.entry.serial)
+    pub fn verdict(&self, generation: u32) -> CtVerdict {
+        self.with_row(|row| row.verdict)
+            .toggle_stamp(verdict_stamp(generation, self.entry.serial))
     }
 
     /// Removes the connection, unless it has changed since it was found.
@@ -209,7 +211,8 @@ fn try_update(conn: &mut Connection, flow: &Flow, now: u32) -> bool {
     if old.serial != conn.entry.serial || old.state.0 <= CtState::DELETED.0 {
         return true;
     }
-    let Some(peer_ack) = row.with(|row| note_ack(&mut row.acks, old.state, flow, conn.is_reply()))
+    let Some(peer_ack) =
+        row.with(|row| note_ack(row.transport.acks_mut(), old.state, flow, conn.is_reply()))
     else {
         return true;
     };
@@ -219,11 +222,11 @@ fn try_update(conn: &mut Connection, flow: &Flow, now: u32) -> bool {
         return false;
     }
     conn.status = new;
-    let ended = old.flags & !new.flags;
-    if ended & CT_CHARGED != 0 {
+    let ended = old.flags.difference(new.flags);
+    if ended.contains(CtStatusFlags::CHARGED) {
         charge(owners[0].into(), owners[1].into(), -1);
     }
-    if ended & CT_COUNTED != 0 {
+    if ended.contains(CtStatusFlags::COUNTED) {
         count_connection(&conn.backend(&flow.tuple), -1);
     }
     true
@@ -299,7 +302,7 @@ fn make_room(number: u32, new: &CtRow, probe: u32) -> bool {
         let yields = match exhausted {
             Some(0) => row.with(|row| row.owners[0]) == new.owners[0],
             Some(_) => row.with(|row| row.owners[1]) == new.owners[1],
-            None => probe >= PROBES_POLITE,
+            None => probe >= PROBES_BEFORE_EVICTION,
         };
         if yields && release_row(number, status.to_bits()) {
             count(Metric::CtEvicted);
@@ -323,13 +326,17 @@ fn take_row(number: u32, new: &CtRow, conn: &mut Connection, generation: u32) ->
         return false;
     }
     (conn.entry.row, conn.entry.serial) = (number, free.serial);
-    let verdict = new.verdict ^ verdict_stamp(generation, free.serial);
+    let verdict = new
+        .verdict
+        .toggle_stamp(verdict_stamp(generation, free.serial));
     row.with(|row| {
         row.original.set(&new.original);
-        (row.verdict, row.backend, row.acks, row.owners) =
-            (verdict, new.backend, new.acks, new.owners);
+        row.verdict = verdict;
+        row.cache = new.cache;
+        row.transport = new.transport;
+        row.owners = new.owners;
     });
-    account(&conn.entry, new.status.flags.into(), 1);
+    account(&conn.entry, new.status.flags, 1);
     true
 }
 
@@ -338,7 +345,7 @@ fn take_row(number: u32, new: &CtRow, conn: &mut Connection, generation: u32) ->
 pub fn reserve(original: &Tuple, conn: &Connection) -> Added {
     let reply = CtEntry {
         to: original.reversed(),
-        flags: conn.entry.flags | CT_REPLY,
+        flags: conn.entry.flags | CtEntryFlags::REPLY,
         ..conn.entry
     };
     added(CT_INDEX.write(conn.entry.to.reversed(), reply, BPF_NOEXIST))
@@ -391,7 +398,7 @@ pub fn collect_row(number: u32, now: u32) -> bool {
     let is_garbage = status.state != CtState::FREE
         && (ticks_left(status, &config.ct_timeouts, now) < 0
             || (is_closed(status.state) && counts.used as u32 > config.ct_rows / 2)
-            || (config.node_policy() == 0 && row.with(|row| row.original.zone) == ZONE_NODE));
+            || (config.node_policy().is_empty() && row.with(|row| row.original.zone) == ZONE_NODE));
     is_garbage && release_row(number, status.to_bits())
 }
 
@@ -439,7 +446,7 @@ fn release_row(number: u32, status: u64) -> bool {
     };
     let _ = CT_INDEX.remove(original);
     delete_reply(&entry);
-    if entry.flags & CT_METERED != 0 {
+    if entry.flags.contains(CtEntryFlags::METERED) {
         settle_connection(&entry);
     }
     free_row(&entry);
@@ -464,7 +471,7 @@ fn free_row(entry: &CtEntry) {
         return;
     };
     let busy = row.status();
-    account(entry, busy.flags.into(), -1);
+    account(entry, busy.flags, -1);
     row.swap(
         busy,
         CtStatus {
@@ -476,7 +483,7 @@ fn free_row(entry: &CtEntry) {
 
 /// Adds a connection to all counters, or subtracts it. `flags` are those of its status.
 #[global]
-fn account(entry: &CtEntry, flags: u32, change: i32) {
+fn account(entry: &CtEntry, flags: CtStatusFlags, change: i32) {
     let (Some(row), Some(counts), Some(pair)) = (
         Row::at(entry.row),
         CT_COUNTS.get_ptr_mut(0),
@@ -489,10 +496,10 @@ fn account(entry: &CtEntry, flags: u32, change: i32) {
         atomic_add(&raw mut (*counts).used, change);
         atomic_add(pair, change);
     }
-    if flags as u8 & CT_CHARGED != 0 {
+    if flags.contains(CtStatusFlags::CHARGED) {
         row.with(|row| charge(row.owners[0].into(), row.owners[1].into(), change));
     }
-    if flags as u8 & CT_COUNTED != 0 {
+    if flags.contains(CtStatusFlags::COUNTED) {
         count_connection(
             &BackendKey::new(entry.service, entry.to.dst, entry.to.dst_port),
             change,

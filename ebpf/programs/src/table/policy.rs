@@ -3,8 +3,8 @@
 use aya_ebpf::bindings::BPF_NOEXIST;
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use skep_abi::{
-    Ip, PEER_OTHER_NODES, PEER_UNKNOWN_POD, Peer, PolicyRule, REMOTE_NODE, REMOTE_PODS,
-    ResolvedKey, RuleKey, Tuple,
+    Ip, PEER_OTHER_NODES, PEER_UNKNOWN_POD, Peer, PolicyRule, RemoteFlags, ResolvedKey, RuleKey,
+    Tuple,
 };
 use skep_global::global;
 use skep_logic::{Policies, Search, Verdict, allows, evaluate_direction};
@@ -39,9 +39,9 @@ impl Policies for Rules {
 
     #[inline(always)]
     fn unidentified(&self, addr: &Ip) -> u32 {
-        match remote_flags(addr) & (REMOTE_PODS | REMOTE_NODE) {
-            REMOTE_PODS => PEER_UNKNOWN_POD,
-            REMOTE_NODE if !is_node(addr) => PEER_OTHER_NODES,
+        match remote_flags(addr) & (RemoteFlags::PODS | RemoteFlags::NODE) {
+            RemoteFlags::PODS => PEER_UNKNOWN_POD,
+            RemoteFlags::NODE if !is_node(addr) => PEER_OTHER_NODES,
             _ => 0,
         }
     }

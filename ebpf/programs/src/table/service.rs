@@ -4,8 +4,8 @@ use aya_ebpf::btf_maps::lpm_trie::Key;
 use aya_ebpf::cty::c_void;
 use aya_ebpf::helpers::bpf_loop;
 use skep_abi::{
-    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, PortPrefix, REMOTE_NODE,
-    RangeTarget, SCOPE_EXTERNAL, Svc, SvcKey,
+    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, PortPrefix, RangeTarget,
+    RemoteFlags, SCOPE_EXTERNAL, Svc, SvcKey,
 };
 use skep_global::global;
 use skep_logic::{
@@ -62,7 +62,7 @@ impl Tables for Services {
 
     #[inline(always)]
     fn is_of_any_node(&self, addr: &Ip) -> bool {
-        is_of_stack(addr) || remote_flags(addr) & REMOTE_NODE != 0
+        is_of_stack(addr) || remote_flags(addr).contains(RemoteFlags::NODE)
     }
 
     #[inline(always)]
@@ -90,7 +90,9 @@ impl Tables for Services {
         }
         // A pod's own node translates all node ports, so that policies see both pods (ADR 333).
         is_node(addr)
-            || (self.is_inside && !self.is_on_host && remote_flags(addr) & REMOTE_NODE != 0)
+            || (self.is_inside
+                && !self.is_on_host
+                && remote_flags(addr).contains(RemoteFlags::NODE))
     }
 
     #[inline(always)]

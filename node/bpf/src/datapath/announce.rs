@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use nix::sys::socket::{self, AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType};
-use skep_abi::{Announced, AnnouncedKey, CONFIG_EGRESS, Egress, Ip, PrefixKey};
+use skep_abi::{Announced, AnnouncedKey, ConfigFlags, Egress, Ip, PrefixKey};
 use skep_logic::{REPLY_MAX, Reply, Solicitation};
 
 use crate::datapath::Datapath;
@@ -157,9 +157,9 @@ impl Datapath {
             }
         }
         if changes.values().any(Option::is_some) {
-            state.config.flags |= CONFIG_EGRESS;
+            state.config.flags |= ConfigFlags::EGRESS;
         } else if is_all {
-            state.config.flags &= !CONFIG_EGRESS;
+            state.config.flags.remove(ConfigFlags::EGRESS);
         }
         inspector.maps.config.put(&0, &state.config)
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use aya_log::EbpfLogger;
 use parking_lot::Mutex;
-use skep_abi::CONFIG_DEBUG;
+use skep_abi::ConfigFlags;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -79,7 +79,7 @@ impl Datapath {
     /// # Errors
     /// The map cannot be written.
     pub fn debug(&self, on: bool) -> Result<(), Error> {
-        self.set_flag(CONFIG_DEBUG, on)
+        self.set_flag(ConfigFlags::DEBUG, on)
     }
 
     /// Follows the programs' debug lines, for one reader at a time. Needs a Tokio runtime with I/O.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use skep_abi::{Endpoint, Ip, Mac, NAME_ENDPOINT, Name, NameKey, PodNetns};
+use skep_abi::{Endpoint, EndpointFlags, Ip, Mac, NAME_ENDPOINT, Name, NameKey, PodNetns};
 use skep_netmodel::ServiceTranslation;
 
 use crate::datapath::Datapath;
@@ -47,7 +47,7 @@ impl Datapath {
                 .addresses
                 .iter()
                 .filter_map(|address| state.enforced.get(address));
-            let flags = enforced.fold(0, |all, flags| all | flags);
+            let flags = enforced.copied().collect();
             upsert(&inspector.maps, spec, flags)
         })
     }
@@ -98,9 +98,9 @@ impl Datapath {
     }
 }
 
-/// Writes a row for each address of an endpoint, with its `EP_*` flags. Addresses keep their id.
+/// Writes a row for each address of an endpoint, with its flags. Addresses keep their id.
 /// The name is written first, so that every id in the table has one.
-fn upsert(maps: &Maps, spec: &EndpointSpec, flags: u32) -> Result<u32, Error> {
+fn upsert(maps: &Maps, spec: &EndpointSpec, flags: EndpointFlags) -> Result<u32, Error> {
     let keys: Vec<Ip> = spec
         .addresses
         .iter()

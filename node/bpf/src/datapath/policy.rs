@@ -6,13 +6,12 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Instant;
 
-use skep_abi::{Endpoint, Ip, NAME_POLICY, Name, NameKey, PolicyEpoch};
+use skep_abi::{Endpoint, EndpointFlags, Ip, NAME_POLICY, Name, NameKey, PolicyEpoch};
 use skep_netmodel::{PolicyDelta, PolicyState};
 use skep_tables::{PolicyDump, PolicyPlan, fits};
 
 use crate::datapath::{Applied, Datapath, State};
 use crate::error::Error;
-use crate::inspect::policy::ENFORCED;
 use crate::loader::migrate::TableSet;
 use crate::maps::Maps;
 
@@ -52,7 +51,7 @@ impl Datapath {
         let all = PolicyPlan::of_state(state, &PolicyDump::default());
         self.with_growth(|locked, inspector| {
             locked.enforced = all.endpoints.iter().copied().collect();
-            set_flags(&inspector.maps, &all, !ENFORCED)
+            set_flags(&inspector.maps, &all, !EndpointFlags::POLICY)
         })?;
         self.complete(TableSet::Policy)?;
         Ok(Applied {
@@ -124,7 +123,7 @@ fn before_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<bo
     if is_unsettled {
         maps.roll_back()?;
     }
-    set_flags(maps, plan, !0)?;
+    set_flags(maps, plan, EndpointFlags::all())?;
     plan.endpoints
         .iter()
         .for_each(|&(address, flags)| *state.enforced.entry(address).or_default() |= flags);
@@ -144,7 +143,7 @@ fn after_commit(
 ) -> Result<(), Error> {
     plan.node
         .map_or(Ok(()), |flags| set_node_flags(state, maps, flags))?;
-    set_flags(maps, plan, !ENFORCED)?;
+    set_flags(maps, plan, !EndpointFlags::POLICY)?;
     state.enforced.extend(plan.endpoints.iter().copied());
     for address in &plan.removed_endpoints {
         state.enforced.remove(address);
@@ -190,13 +189,13 @@ fn remove_names(maps: &Maps, plan: &PolicyPlan) -> Result<(), Error> {
     Ok(())
 }
 
-fn set_node_flags(state: &mut State, maps: &Maps, flags: u32) -> Result<(), Error> {
+fn set_node_flags(state: &mut State, maps: &Maps, flags: EndpointFlags) -> Result<(), Error> {
     state.config.set_node_policy(flags);
     maps.config.put(&0, &state.config)
 }
 
-/// Gives the plan's endpoints their flags, and of those that they have the ones in `kept`.
-fn set_flags(maps: &Maps, plan: &PolicyPlan, kept: u32) -> Result<(), Error> {
+/// Sets each endpoint's flags from the plan, preserving the bits in `kept`.
+fn set_flags(maps: &Maps, plan: &PolicyPlan, kept: EndpointFlags) -> Result<(), Error> {
     for &(address, flags) in &plan.endpoints {
         let slot = Ip::from(address);
         if let Some(current) = maps

@@ -1,9 +1,8 @@
 //! The flow events that the daemon reports instead of a program: those of waiting packets.
 
-use skep_abi::{Be16, FLOW_DROPPED, FlowEvent, Metric, RECENT, Recent, RecentKey};
+use skep_abi::{Be16, FlowEvent, FlowVerdict, Metric, RECENT, Recent, RecentKey};
 
 use crate::datapath::Datapath;
-use crate::datapath::reported::FLOW_WAITING;
 use crate::error::Error;
 use crate::inspect::waiting::WaitingPacket;
 use crate::kernel::clock::now_ns;
@@ -68,9 +67,9 @@ impl Datapath {
 
 fn event(packet: &WaitingPacket, what: WaitEvent) -> FlowEvent {
     let (verdict, reason) = match what {
-        WaitEvent::Kept => (FLOW_WAITING, 0),
-        WaitEvent::Denied => (FLOW_DROPPED, REASON_WAKE_DENIED),
-        WaitEvent::Full => (FLOW_DROPPED, Metric::DropWaitFull as u32),
+        WaitEvent::Kept => (FlowVerdict::WAITING, 0),
+        WaitEvent::Denied => (FlowVerdict::DROPPED, REASON_WAKE_DENIED),
+        WaitEvent::Full => (FlowVerdict::DROPPED, Metric::DropWaitFull as u32),
     };
     FlowEvent {
         time_ns: now_ns(),

@@ -9,10 +9,6 @@ use skep_abi::{FlowEvent, FlowWatch, RECENT_PER_MINUTE_MAX, WATCHES_MAX};
 
 use crate::inspect::waiting::Sender;
 
-/// Verdict of [`FlowEvent::verdict`]: the packet waits for its Service to wake. Programs use the
-/// lower bits.
-pub const FLOW_WAITING: u8 = 1 << 7;
-
 /// Flow events of waiting packets that watchers have yet to read. Further ones are reported as
 /// lost.
 #[doc(alias = "limit")]
@@ -68,17 +64,19 @@ impl Reported {
 
 #[cfg(test)]
 mod tests {
+    use skep_abi::FlowVerdict;
+
     use super::*;
 
     #[test]
     fn a_flood_is_bounded_for_watchers_and_in_the_history() {
         let mut reported = Reported::default();
         let event = FlowEvent {
-            verdict: FLOW_WAITING,
+            verdict: FlowVerdict::WAITING,
             ..FlowEvent::default()
         };
         reported.push(event);
-        reported.watches[2].verdicts = FLOW_WAITING.into();
+        reported.watches[2].verdicts = FlowVerdict::WAITING.into();
         (0..=WAITING_EVENTS_MAX).for_each(|_| reported.push(event));
         assert_eq!(
             (

@@ -9,9 +9,8 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 
 use skep_abi::{
-    BACKENDS, Backend, CONFIG_DETACHED, CONFIG_DRAINING, CONFIG_INHERITS, CONFIG_JOINING, CtKind,
-    INHERITED, Ip, PARKING_PORT, PROTO_UDP, PodNetns, SCOPE_EXTERNAL, SCOPE_INTERNAL, Svc, SvcKey,
-    Tuple,
+    BACKENDS, Backend, ConfigFlags, CtKind, INHERITED, Ip, PARKING_PORT, PROTO_UDP, PodNetns,
+    SCOPE_EXTERNAL, SCOPE_INTERNAL, Svc, SvcKey, Tuple,
 };
 use skep_logic::{is_closed, is_hashed, snat_range};
 
@@ -54,9 +53,9 @@ struct Address {
 impl Datapath {
     /// The phase. It outlives the daemon.
     pub fn phase(&self) -> Phase {
-        match self.state().config.flags & (CONFIG_DETACHED | CONFIG_DRAINING) {
-            0 => Phase::Serving,
-            CONFIG_DRAINING => Phase::Draining,
+        match self.state().config.flags & (ConfigFlags::DETACHED | ConfigFlags::DRAINING) {
+            flags if flags.is_empty() => Phase::Serving,
+            ConfigFlags::DRAINING => Phase::Draining,
             _ => Phase::Observing,
         }
     }
@@ -67,21 +66,29 @@ impl Datapath {
     /// # Errors
     /// A program cannot be attached, or a map cannot be written.
     pub fn serve(&self, pods: &[PathBuf], per_packet: &HashSet<IpAddr>) -> Result<(), Error> {
-        if self.state().config.flags & (CONFIG_DETACHED | CONFIG_DRAINING | CONFIG_JOINING) == 0 {
+        if !self
+            .state()
+            .config
+            .flags
+            .intersects(ConfigFlags::DETACHED | ConfigFlags::DRAINING | ConfigFlags::JOINING)
+        {
             return Ok(());
         }
         // Nothing is translated until all programs are in place.
-        self.set_flag(CONFIG_DRAINING | CONFIG_JOINING | CONFIG_INHERITS, true)?;
+        self.set_flag(
+            ConfigFlags::DRAINING | ConfigFlags::JOINING | ConfigFlags::INHERITS,
+            true,
+        )?;
         self.set_detached(false)?;
         self.repair_programs()?;
         self.sync_per_packet_pods(pods, per_packet)?;
         let kernel = self.inspect();
         let cookies = cookies(pods)?;
         kernel.inherit(&cookies)?;
-        self.set_flag(CONFIG_DRAINING, false)?;
+        self.set_flag(ConfigFlags::DRAINING, false)?;
         // Flows have begun since they were listed.
         kernel.inherit(&cookies)?;
-        self.set_flag(CONFIG_JOINING, false)?;
+        self.set_flag(ConfigFlags::JOINING, false)?;
         self.inspect().reconnect_to_services(pods)
     }
 
@@ -103,7 +110,7 @@ impl Datapath {
     /// # Errors
     /// The map cannot be written.
     pub fn drain(&self) -> Result<(), Error> {
-        self.set_flag(CONFIG_DRAINING, true)
+        self.set_flag(ConfigFlags::DRAINING, true)
     }
 
     /// The flows that [`Datapath::detach`] would break or move to another backend. A translated TCP
@@ -145,14 +152,14 @@ impl Datapath {
     /// Flows cannot be listed, or the map cannot be written.
     pub fn prune_inherited(&self, pods: &[PathBuf]) -> Result<(), Error> {
         // During a migration, the tables of Services are incomplete.
-        if self.state().config.flags & CONFIG_INHERITS == 0 || self.pins.has_former() {
+        if !self.state().config.flags.contains(ConfigFlags::INHERITS) || self.pins.has_former() {
             return Ok(());
         }
         let kernel = self.inspect();
         let table = kernel.inherited()?;
         let current = table.dump()?;
         if current.is_empty() {
-            return self.set_flag(CONFIG_INHERITS, false);
+            return self.set_flag(ConfigFlags::INHERITS, false);
         }
         let live = if self.phase() == Phase::Serving {
             kernel.netfilter_tuples()?
@@ -237,7 +244,7 @@ impl Datapath {
 
     fn set_detached(&self, is_detached: bool) -> Result<(), Error> {
         self.attach_points.is_detached.store(is_detached, Relaxed);
-        self.set_flag(CONFIG_DETACHED, is_detached)
+        self.set_flag(ConfigFlags::DETACHED, is_detached)
     }
 }
 

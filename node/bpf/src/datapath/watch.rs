@@ -1,9 +1,7 @@
 //! Sets which flow events programs report.
 
 use aya::maps::{MapData, RingBuf};
-use skep_abi::{
-    CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_EVENTS, FlowEvent, FlowWatch, WATCHES_MAX,
-};
+use skep_abi::{ConfigFlags, FLOW_EVENTS, FlowEvent, FlowVerdict, FlowWatch, WATCHES_MAX};
 
 use crate::datapath::Datapath;
 use crate::datapath::reported::Reports;
@@ -51,14 +49,13 @@ impl Datapath {
             maps.maps.watches.put(&row, watch)?;
         }
         self.reports.lock().watches = *watches;
-        let verdicts = watches.iter().fold(0, |all, watch| all | watch.verdicts);
-        let mut flags = state.config.flags & !(CONFIG_WATCHED | CONFIG_FOLLOWED);
-        if verdicts != 0 {
-            flags |= CONFIG_WATCHED;
-        }
-        if verdicts & u32::from(FLOW_DECIDED) != 0 {
-            flags |= CONFIG_FOLLOWED;
-        }
+        let verdicts: FlowVerdict = watches.iter().map(|watch| watch.verdicts.get()).collect();
+        let mut flags = state.config.flags;
+        flags.set(ConfigFlags::WATCHED, !verdicts.is_empty());
+        flags.set(
+            ConfigFlags::FOLLOWED,
+            verdicts.contains(FlowVerdict::DECIDED),
+        );
         if state.config.flags != flags {
             state.config.flags = flags;
             maps.maps.config.put(&0, &state.config)?;

@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 
 use skep_abi::{
-    AffinityKey, BACKENDS, Be16, CONFIG_FOREIGN, CT_INDEX, Endpoint, IPCACHE, Ip, Metric,
-    NAME_NODE, NODE_OWN, PROTO_UDP, PrefixKey, Remote, Svc, Tuple,
+    AffinityKey, BACKENDS, Be16, CT_INDEX, ConfigFlags, Endpoint, IPCACHE, Ip, Metric, NAME_NODE,
+    NODE_OWN, PROTO_UDP, PrefixKey, Remote, Svc, Tuple,
 };
 use skep_tables::MapEntry;
 
@@ -179,7 +179,7 @@ impl Explainer<'_> {
             == Some(NODE_OWN);
         let from = (!is_own).then_some((seen.source, ifindex));
         let out = route(seen.destination, seen.proto, from)?.map_or(ifindex, |route| route.ifindex);
-        if self.config.flags & CONFIG_FOREIGN != 0
+        if self.config.flags.contains(ConfigFlags::FOREIGN)
             && self.kernel.maps.interfaces.get(&out)?.is_none()
         {
             steps.push(step(
@@ -379,7 +379,7 @@ impl Explainer<'_> {
             bits: 128,
             addr: address.into(),
         })?;
-        Ok(remote.is_some_and(|remote| remote.flags & skep_abi::REMOTE_TUNNEL != 0))
+        Ok(remote.is_some_and(|remote| remote.flags.contains(skep_abi::RemoteFlags::TUNNEL)))
     }
 
     /// The program has dropped or refused the packet.
@@ -468,7 +468,8 @@ impl Explainer<'_> {
             decision += &format!(", which sees {} as the client", seen.source.ip());
         }
         let row = flow.and_then(|flow| self.trial.ct_rows.get(flow.row));
-        let row = row.and_then(|row| Some((row.backend, self.rows.get(row.backend)?)));
+        let row = row.map(|row| row.cache.backend());
+        let row = row.and_then(|row| Some((row, self.rows.get(row)?)));
         let backend = row.map(|(row, backend)| entry(BACKENDS.name, &row, &backend));
         let entries = current
             .map(|(_, entry)| entry)

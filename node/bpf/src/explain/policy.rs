@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use skep_abi::{
-    ACTION_PASS, EP_EGRESS, EP_INGRESS, Metric, NAME_POLICY, NODE_OWN, POLICY, POLICY_EGRESS,
+    ACTION_PASS, EndpointFlags, Metric, NAME_POLICY, NODE_OWN, POLICY, POLICY_EGRESS,
     POLICY_INGRESS, PolicyRow, PolicyRule, TIER_NETWORK_POLICY,
 };
 
@@ -23,12 +23,15 @@ impl Explainer<'_> {
         let from = ends.source.ip();
         let to = ends.destination.ip();
         let flags = |address| {
-            Ok::<u32, Error>(self.endpoint(address)?.map_or(0, |endpoint| endpoint.flags))
+            Ok::<_, Error>(
+                self.endpoint(address)?
+                    .map_or(EndpointFlags::empty(), |endpoint| endpoint.flags),
+            )
         };
         let is_nodes =
             from_stack && self.kernel.maps.node_addresses.get(&from.into())? == Some(NODE_OWN);
-        let egress = flags(from)? & EP_EGRESS != 0;
-        let ingress = flags(to)? & EP_INGRESS != 0 && !is_nodes;
+        let egress = flags(from)?.contains(EndpointFlags::EGRESS_POLICY);
+        let ingress = flags(to)?.contains(EndpointFlags::INGRESS_POLICY) && !is_nodes;
         if egress && !self.evaluate_direction(from, POLICY_EGRESS, ends, steps)? {
             return Ok(());
         }

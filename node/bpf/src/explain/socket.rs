@@ -5,9 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
     AFFINITY, Affinity, AffinityKey, BACKENDS, Backend, BackendKey, Be16, Config, Ip, MaglevRow,
-    Metric, NAME_SERVICE, NODE_OWN, PORT_RANGES, PROTO_UDP, PortPrefix, REMOTE_NODE, RangeTarget,
-    SCOPE_EXTERNAL, SVC, SVC_EXTERNAL, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY,
-    SVC_ROUND_ROBIN, Svc, SvcKey,
+    Metric, NAME_SERVICE, NODE_OWN, PORT_RANGES, PROTO_UDP, PortPrefix, RangeTarget, RemoteFlags,
+    SCOPE_EXTERNAL, SVC, Svc, SvcFlags, SvcKey,
 };
 use skep_logic::{
     Previous, Selected, Selection, Tables, find, is_hashed, is_service_address, pick, socket_hash,
@@ -78,7 +77,7 @@ impl Tables for Lookup<'_> {
             || self
                 .maps
                 .remote_flags(*addr)
-                .is_ok_and(|flags| flags & REMOTE_NODE != 0)
+                .is_ok_and(|flags| flags.contains(RemoteFlags::NODE))
     }
 
     fn backend(&self, row: u32) -> Option<Backend> {
@@ -103,7 +102,7 @@ impl Tables for Lookup<'_> {
                 && self
                     .maps
                     .remote_flags(*addr)
-                    .is_ok_and(|it| it & REMOTE_NODE != 0))
+                    .is_ok_and(|it| it.contains(RemoteFlags::NODE)))
     }
 
     fn node_ports(&self) -> (u16, u16) {
@@ -267,7 +266,9 @@ impl Explainer<'_> {
         };
         tables.hash = is_hashed(&frontend, true).then(|| socket_hash(&key, &client, &self.config));
         // Unless a hash decides, any backend may be next, so they are tried as if they were equal.
-        let flags = frontend.flags & !(SVC_ROUND_ROBIN | SVC_LEAST_CONNECTIONS);
+        let flags = frontend
+            .flags
+            .difference(SvcFlags::ROUND_ROBIN | SvcFlags::LEAST_CONNECTIONS);
         let tried = if tables.hash.is_some() {
             frontend
         } else {
@@ -295,7 +296,7 @@ impl Explainer<'_> {
                         Metric::DropBackendRace
                     };
                     let why = match failed {
-                        Selection::NoBackend if frontend.flags & SVC_REMOTE_ONLY != 0 => {
+                        Selection::NoBackend if frontend.flags.contains(SvcFlags::REMOTE_ONLY) => {
                             "has the traffic policy Local and no backend on this node"
                         }
                         Selection::NoBackend => "has no backend",
@@ -426,7 +427,9 @@ fn method(frontend: &Svc) -> String {
 
 /// Whether a frontend serves only clients inside the cluster.
 pub(super) const fn is_cluster_ip(frontend: &Svc) -> bool {
-    frontend.flags & (SVC_NODE_PORT | SVC_EXTERNAL) == 0
+    !frontend
+        .flags
+        .intersects(SvcFlags::NODE_PORT.union(SvcFlags::EXTERNAL))
 }
 
 /// The program that handles `connect` to an address.

@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use skep_abi::{
-    AFFINITY, ANNOUNCED, Affinity, AffinityKey, BACKENDS, BLOCKS, CONFIG, CONFIG_DEBUG,
-    CONFIG_FOLLOWED, CONFIG_WATCHED, CONNTRACK, CT_COUNTS, CT_INDEX, Counter, CtCounts, CtEntry,
-    CtRow, DOMAINS, EGRESS, ENDPOINTS, IDENTITIES, INTERFACES, IPCACHE, MAGLEV, MAPS, METRICS,
-    MapKind, MapSpec, Metric, NODE_ADDRS, POLICY, POLICY_STATE, POLICY_VERSION, PORT_RANGES,
-    RESOLVED, ROUTE_MTU, SOURCES, SVC, Tuple, WRITES,
+    AFFINITY, ANNOUNCED, Affinity, AffinityKey, BACKENDS, BLOCKS, CONFIG, CONNTRACK, CT_COUNTS,
+    CT_INDEX, ConfigFlags, Counter, CtCounts, CtEntry, CtRow, DOMAINS, EGRESS, ENDPOINTS,
+    IDENTITIES, INTERFACES, IPCACHE, MAGLEV, MAPS, METRICS, MapKind, MapSpec, Metric, NODE_ADDRS,
+    POLICY, POLICY_STATE, POLICY_VERSION, PORT_RANGES, RESOLVED, ROUTE_MTU, SOURCES, SVC, Tuple,
+    WRITES,
 };
 
 use crate::error::{Context as _, Error};
@@ -164,7 +164,9 @@ fn copy(kernel: &Inspector, spec: &MapSpec) -> Result<OwnedFd, Error> {
         CT_INDEX => kernel.maps.ct_index.copy_to(into)?,
         CONFIG => {
             let mut config = kernel.maps.config.get(&0)?.unwrap_or_default();
-            config.flags &= !(CONFIG_DEBUG | CONFIG_WATCHED | CONFIG_FOLLOWED);
+            config
+                .flags
+                .remove(ConfigFlags::DEBUG | ConfigFlags::WATCHED | ConfigFlags::FOLLOWED);
             Table::new(into, CONFIG).put(&0u32, &config)?;
         }
         _ => {}

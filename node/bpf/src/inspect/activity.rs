@@ -11,8 +11,8 @@ use std::time::Duration;
 use netlink_packet_sock_diag::constants::TCP_SYN_SENT;
 use netlink_packet_sock_diag::inet::StateFlags;
 use skep_abi::{
-    CT_ENDED, CT_TICK_BITS, CtKind, CtRow, CtState, FLOW_FORWARDED, LAST_USED, PROTO_TCP,
-    PROTO_UDP, RECENT, RECENT_GAP_ROW, RECENT_RATES, REMOTE_PODS, Recent, RecentKey, SOCK_ORIGIN,
+    CT_TICK_BITS, CtKind, CtRow, CtState, CtStatusFlags, FlowVerdict, LAST_USED, PROTO_TCP,
+    PROTO_UDP, RECENT, RECENT_GAP_ROW, RECENT_RATES, Recent, RecentKey, RemoteFlags, SOCK_ORIGIN,
     SockOrigin, last_used_row,
 };
 use skep_netmodel::ServiceSpec;
@@ -142,7 +142,7 @@ impl Inspector {
         entries.sort_unstable_by_key(|(_, recent)| recent.time_ns);
         for (key, recent) in entries
             .iter()
-            .filter(|(key, _)| key.verdict == FLOW_FORWARDED && key.proto == PROTO_UDP)
+            .filter(|(key, _)| key.verdict == FlowVerdict::FORWARDED && key.proto == PROTO_UDP)
         {
             last_ns.insert(IpAddr::from(key.dst), recent.time_ns);
             last_ns.extend(
@@ -179,7 +179,11 @@ impl Inspector {
             return Ok(Duration::from_nanos(now_ns().saturating_sub(last_ns)));
         }
         Ok(
-            if self.maps.remote_flags(backend.into())? & REMOTE_PODS == 0 {
+            if !self
+                .maps
+                .remote_flags(backend.into())?
+                .contains(RemoteFlags::PODS)
+            {
                 Duration::ZERO
             } else {
                 Duration::MAX
@@ -197,7 +201,7 @@ impl Inspector {
         let mut used = InUse::default();
         self.visit_connections(|CtRow { status, .. }, entry, _| {
             let is_open = (CtState::SYN_SENT..=CtState::CLOSE_WAIT).contains(&status.state)
-                && status.flags & CT_ENDED == 0;
+                && !status.flags.contains(CtStatusFlags::ENDED);
             if entry.kind == CtKind::SERVICE && entry.to.proto != PROTO_UDP && is_open {
                 let age_us =
                     || now_ns().saturating_sub(u64::from(status.seen) << CT_TICK_BITS) / 1_000;
@@ -221,7 +225,8 @@ impl Inspector {
                     used.diverted
                         .extend((proto == PROTO_UDP).then_some(origin.service));
                 } else {
-                    let age_us = || u64::from(((now_ns() / 1_000) as u32).wrapping_sub(origin.row));
+                    let now_us = || (now_ns() / 1_000) as u32;
+                    let age_us = || u64::from(origin.transport.connect().age_us(now_us()));
                     used.add(
                         origin.service,
                         (socket.0.header.state == TCP_SYN_SENT).then(age_us),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use skep_abi::{Be16, CT_COUNTED, CtKind, CtState, Ip, PROTO_TCP, PrefixKey, SOCK_COUNTED};
+use skep_abi::{Be16, CtKind, CtState, CtStatusFlags, Ip, PROTO_TCP, PrefixKey, SockFlags};
 
 use crate::error::Error;
 use crate::inspect::Inspector;
@@ -81,7 +81,7 @@ impl Inspector {
                     entry.service,
                     entry.to.dst,
                     entry.to.dst_port,
-                    row.status.flags & CT_COUNTED != 0,
+                    row.status.flags.contains(CtStatusFlags::COUNTED),
                 );
             }
         })?;
@@ -94,7 +94,11 @@ impl Inspector {
                     origin.service,
                     origin.backend,
                     origin.backend_port,
-                    origin.row & SOCK_COUNTED != 0,
+                    origin
+                        .transport
+                        .connect()
+                        .flags()
+                        .contains(SockFlags::COUNTED),
                 );
             }
         }

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
-    Be16, CONNTRACK, CT_ALLOWED, CT_COUNTS, CT_DENIED, CT_ENDED, CT_REPLY, CT_TICK_BITS, CtCounts,
-    CtEntry, CtRow, NAME_SERVICE, Tuple, ZONE_NODE,
+    Be16, CONNTRACK, CT_COUNTS, CT_TICK_BITS, CtCounts, CtEntry, CtEntryFlags, CtRow,
+    CtStatusFlags, CtVerdict, NAME_SERVICE, Tuple, ZONE_NODE,
 };
 use skep_logic::{snat_range, ticks_left};
 
@@ -141,14 +141,14 @@ impl Inspector {
                         .cloned()
                         .unwrap_or_else(|| format!("id {id}")),
                 },
-                state: if row.status.flags & CT_ENDED == 0 {
+                state: if !row.status.flags.contains(CtStatusFlags::ENDED) {
                     row.status.state.name()
                 } else {
                     "ended"
                 },
-                verdict: match row.verdict & (CT_ALLOWED | CT_DENIED) {
-                    CT_ALLOWED => "allowed",
-                    CT_DENIED => "denied",
+                verdict: match row.verdict & (CtVerdict::ALLOWED | CtVerdict::DENIED) {
+                    CtVerdict::ALLOWED => "allowed",
+                    CtVerdict::DENIED => "denied",
                     _ => "",
                 },
                 expires_s: ((u64::from(left) << CT_TICK_BITS) / 1_000_000_000) as u32,
@@ -241,7 +241,7 @@ impl Inspector {
         }));
         while count > 0 {
             let (mut batch, is_last) = self.maps.ct_index.next_batch(&mut cursor)?;
-            batch.retain(|(_, entry)| entry.flags & CT_REPLY == 0);
+            batch.retain(|(_, entry)| !entry.flags.contains(CtEntryFlags::REPLY));
             // In a loop of their own, the rows' cache misses overlap.
             let found: Vec<_> = batch.iter().map(|(_, entry)| rows.get(entry.row)).collect();
             for ((_, entry), row) in batch.iter().zip(found) {

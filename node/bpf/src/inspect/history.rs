@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use skep_abi::{
-    FLOW_FORWARDED, FlowEvent, FlowWatch, Ip, NODE_OWN, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
-    PrefixKey, RECENT, RECENT_GAP_ROW, RECENT_RATES, REMOTE_PODS, Recent, RecentKey, SvcKey,
+    FlowEvent, FlowVerdict, FlowWatch, Ip, NODE_OWN, PROTO_SCTP, PROTO_TCP, PROTO_UDP, PrefixKey,
+    RECENT, RECENT_GAP_ROW, RECENT_RATES, Recent, RecentKey, RemoteFlags, SvcKey,
 };
 use skep_netmodel::{Connection, Observed, Owner};
 
@@ -113,7 +113,7 @@ impl Inspector {
     ) -> Result<Observed, Error> {
         let now = now_ns();
         let forwarded = FlowWatch {
-            verdicts: FLOW_FORWARDED.into(),
+            verdicts: FlowVerdict::FORWARDED.into(),
             ..FlowWatch::default()
         };
         let mut ages = BTreeMap::<Tuple, Option<u32>>::new();
@@ -136,7 +136,7 @@ impl Inspector {
             .recent_flows(
                 since,
                 &FlowWatch {
-                    verdicts: !0,
+                    verdicts: FlowVerdict::all().into(),
                     ..forwarded
                 },
             )?
@@ -259,7 +259,7 @@ impl Inspector {
         let maps = &self.maps;
         Ok(match maps.ipcache.get(&PrefixKey { bits: 128, addr })? {
             _ if maps.endpoints.get(&addr)?.is_some() => true,
-            Some(remote) if remote.flags & REMOTE_PODS != 0 => {
+            Some(remote) if remote.flags.contains(RemoteFlags::PODS) => {
                 maps.node_addresses.get(&remote.node)? == Some(NODE_OWN)
             }
             _ => false,
@@ -270,7 +270,7 @@ impl Inspector {
         let maps = &self.maps;
         let addr = Ip::from(address);
         Ok(match maps.ipcache.get(&PrefixKey { bits: 128, addr })? {
-            Some(remote) if remote.flags & REMOTE_PODS != 0 => Owner::Pod,
+            Some(remote) if remote.flags.contains(RemoteFlags::PODS) => Owner::Pod,
             _ if maps.node_addresses.get(&addr)? == Some(NODE_OWN) => Owner::Node,
             // Policies know no other address outside the pod CIDRs.
             _ if maps.identities.get_at(&addr, maps.version()?)?.identity != 0 => Owner::Dns,

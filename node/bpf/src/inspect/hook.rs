@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::AsFd as _;
 use std::path::Path;
 
-use skep_abi::{CONFIG_DETACHED, CONFIG_FOREIGN};
+use skep_abi::ConfigFlags;
 use skep_tables::Difference;
 
 use crate::error::{Context as _, Error};
@@ -92,7 +92,7 @@ impl Inspector {
     /// Third-party programs at our socket hooks for `cgroup`, including those attached to its
     /// ancestors. They are expected if another CNI manages the pod network.
     pub(crate) fn verify_sockets(&self, cgroup: &Path) -> Result<Vec<Difference>, Error> {
-        if self.pins.has_former() || self.config()?.flags & CONFIG_FOREIGN != 0 {
+        if self.pins.has_former() || self.config()?.flags.contains(ConfigFlags::FOREIGN) {
             return Ok(Vec::new());
         }
         self.others_at_sockets(cgroup)
@@ -161,7 +161,7 @@ impl Inspector {
     pub fn verify_programs(&self) -> Result<Vec<Difference>, Error> {
         self.require_node_netns()?;
         // Programs of an earlier version run until the new maps are complete.
-        if self.pins.has_former() || self.config()?.flags & CONFIG_DETACHED != 0 {
+        if self.pins.has_former() || self.config()?.flags.contains(ConfigFlags::DETACHED) {
             return Ok(Vec::new());
         }
         let mut found = Vec::new();
@@ -172,7 +172,7 @@ impl Inspector {
         }
         let config = self.config()?;
         for (ifindex, (place, hooks)) in self.interfaces_with_programs(config.overlay)? {
-            let is_shared = config.flags & CONFIG_FOREIGN != 0
+            let is_shared = config.flags.contains(ConfigFlags::FOREIGN)
                 || self
                     .maps
                     .interfaces

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
-    ACTION_DENY, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, Be16, BlockKey, BlockPrefix, EP_EGRESS,
-    EP_INGRESS, Ip, Metric, NAME_POLICY, NODE_OWN, NameKey, PEER_ANY_POD, PEER_ANYONE,
-    PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS,
-    PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, REMOTE_NODE, REMOTE_PODS, SUBJECT_NODE,
+    ACTION_DENY, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, Be16, BlockKey, BlockPrefix, EndpointFlags,
+    Ip, Metric, NAME_POLICY, NODE_OWN, NameKey, PEER_ANY_POD, PEER_ANYONE, PEER_OTHER_NODES,
+    PEER_UNKNOWN_POD, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, PolicyKey,
+    PolicyPrefix, PolicyRow, PolicyRule, RemoteFlags, SUBJECT_NODE,
 };
 use skep_netmodel::{PolicyState, ServiceSpec};
 use skep_tables::{
@@ -18,9 +18,6 @@ use skep_tables::{
 use crate::error::Error;
 use crate::inspect::Inspector;
 use crate::kernel::clock::now_s;
-
-/// The flags that policies set.
-pub(crate) const ENFORCED: u32 = EP_INGRESS | EP_EGRESS;
 
 impl Inspector {
     /// Ids of the policy tables, with their texts.
@@ -172,10 +169,10 @@ impl Inspector {
             block(namespace)?,
         ]);
         peers.insert(
-            match maps.remote_flags(addr)? & (REMOTE_PODS | REMOTE_NODE) {
+            match maps.remote_flags(addr)? & (RemoteFlags::PODS | RemoteFlags::NODE) {
                 _ if peer.identity != 0 => PEER_ANY_POD,
-                REMOTE_PODS => PEER_UNKNOWN_POD,
-                REMOTE_NODE if maps.node_addresses.get(&addr)? != Some(NODE_OWN) => {
+                RemoteFlags::PODS => PEER_UNKNOWN_POD,
+                RemoteFlags::NODE if maps.node_addresses.get(&addr)? != Some(NODE_OWN) => {
                     PEER_OTHER_NODES
                 }
                 _ => PEER_ANYONE,
@@ -229,7 +226,12 @@ impl Inspector {
             blocks: maps.blocks.dump_at(version)?.collect(),
             node: self.config()?.node_policy(),
             endpoints: endpoints
-                .map(|(address, endpoint)| (IpAddr::from(address), endpoint.flags & ENFORCED))
+                .map(|(address, endpoint)| {
+                    (
+                        IpAddr::from(address),
+                        endpoint.flags & EndpointFlags::POLICY,
+                    )
+                })
                 .collect(),
         })
     }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use skep_abi::{Ip, NAME_NODE, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote};
+use skep_abi::{Ip, NAME_NODE, PrefixKey, Remote, RemoteFlags};
 
 use crate::error::Error;
 use crate::inspect::Inspector;
@@ -64,9 +64,9 @@ fn row(prefix: IpNet, remote: &Remote, name: String) -> RemoteRow {
         prefix,
         node: (remote.node != Ip::NONE).then(|| remote.node.into()),
         name,
-        pods: remote.flags & REMOTE_PODS != 0,
-        is_node: remote.flags & REMOTE_NODE != 0,
-        tunnel: remote.flags & REMOTE_TUNNEL != 0,
+        pods: remote.flags.contains(RemoteFlags::PODS),
+        is_node: remote.flags.contains(RemoteFlags::NODE),
+        tunnel: remote.flags.contains(RemoteFlags::TUNNEL),
     }
 }
 

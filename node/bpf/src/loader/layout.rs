@@ -153,6 +153,12 @@ fn flatten<'a>(btf: &Btf<'a>, of: &Type<'a>, at: Field) -> Option<Vec<Field>> {
                 members.map(|(name, id, bit)| flatten(btf, btf.get(id)?, below(name, bit / 8)));
             return Some(members.collect::<Option<Vec<_>>>()?.concat());
         }
+        // Fields must not overlap, so the first member stands for the union, under its own name.
+        (btf::UNION, _) => {
+            let (name, id, _) = btf.members(of).into_iter().next()?;
+            let first = Field::word(name, at.is_key, at.offset);
+            return flatten(btf, btf.get(id)?, first);
+        }
         (btf::ARRAY, _) => {
             let element = btf.get(of.word(0)?)?;
             let len = of.word(2)?;

@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::sync::atomic::Ordering::SeqCst;
 
-use skep_abi::{CONNTRACK, CT_ENDED, CtEntry, CtRow, CtState, CtStatus, PROTO_TCP};
+use skep_abi::{CONNTRACK, CtEntry, CtRow, CtState, CtStatus, CtStatusFlags, PROTO_TCP};
 
 use crate::error::Error;
 use crate::inspect::Inspector;
@@ -48,7 +48,7 @@ impl Inspector {
             stale.extend((to.proto == PROTO_TCP && backend.is_in(gone)).then_some(*entry));
         })?;
         self.change(stale.into_iter(), |status| CtStatus {
-            flags: status.flags | CT_ENDED,
+            flags: status.flags | CtStatusFlags::ENDED,
             ..status
         })
     }

@@ -11,8 +11,8 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::{fs, io};
 
 use skep_abi::{
-    Be16, CONFIG_DETACHED, Ip, NODE_OWN, PARKING_PORT, PROTO_UDP, PortPrefix, SCOPE_EXTERNAL,
-    SvcKey, is_daemon_thread,
+    Be16, ConfigFlags, Ip, NODE_OWN, PARKING_PORT, PROTO_UDP, PortPrefix, SCOPE_EXTERNAL, SvcKey,
+    is_daemon_thread,
 };
 
 use crate::error::{Context as _, Error};
@@ -31,7 +31,7 @@ impl Inspector {
         gone: &HashSet<RemovedBackend>,
     ) -> Result<Vec<UdpSocketId>, Error> {
         let config = self.maps.config.get(&0)?.unwrap_or_default();
-        if config.flags & CONFIG_DETACHED != 0
+        if config.flags.contains(ConfigFlags::DETACHED)
             || self.maps.pod_netns.get(&probe::netns_cookie()?)?.is_some()
         {
             return Ok(Vec::new());

@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 use netlink_packet_sock_diag::inet::nlas::Nla;
 use netlink_packet_sock_diag::inet::{ExtensionFlags, StateFlags};
 use skep_abi::{
-    CT_BYTES, CT_METERED, CtKind, Ip, NAME_ENDPOINT, NAME_NODE, NAME_SERVICE, NameKey, PROTO_TCP,
-    PrefixKey, REMOTE_NODE, REMOTE_PODS, SOCK_ORIGIN, SockOrigin, TRAFFIC, TrafficBytes,
-    TrafficKey, Tuple,
+    CT_BYTES, CtEntryFlags, CtKind, Ip, NAME_ENDPOINT, NAME_NODE, NAME_SERVICE, NameKey, PROTO_TCP,
+    PrefixKey, RemoteFlags, SOCK_ORIGIN, SockOrigin, TRAFFIC, TrafficBytes, TrafficKey, Tuple,
 };
 
 use crate::error::{Context as _, Error};
@@ -117,7 +116,10 @@ impl TrafficMeter {
         let mut open = self.observe_tracked(kernel, &mut sockets)?;
         for (mut socket, _) in sockets.into_values().filter(|(_, is_client)| *is_client) {
             if socket.key.service == 0
-                && kernel.maps.remote_flags(socket.key.server)? & (REMOTE_PODS | REMOTE_NODE) == 0
+                && !kernel
+                    .maps
+                    .remote_flags(socket.key.server)?
+                    .intersects(RemoteFlags::PODS | RemoteFlags::NODE)
             {
                 socket.key.server = Ip::NONE;
             }
@@ -202,7 +204,7 @@ impl TrafficMeter {
                     .remove(&original)
                     .or_else(|| sockets.remove(&[server, client]))
             });
-            if entry.flags & CT_METERED != 0 {
+            if entry.flags.contains(CtEntryFlags::METERED) {
                 let connection = MeteredConnection {
                     key: TrafficKey::of_connection(row, entry),
                     proto,
@@ -269,12 +271,16 @@ impl Inspector {
             bits: 128,
             addr: address.into(),
         })?;
-        let remote = remote.filter(|remote| remote.flags & (REMOTE_PODS | REMOTE_NODE) != 0);
+        let remote = remote.filter(|remote| {
+            remote
+                .flags
+                .intersects(RemoteFlags::PODS | RemoteFlags::NODE)
+        });
         remote
             .map(|it| {
                 Ok((
                     self.name_by_id(NAME_NODE, it.id)?,
-                    it.flags & REMOTE_PODS != 0,
+                    it.flags.contains(RemoteFlags::PODS),
                 ))
             })
             .transpose()

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use skep_abi::{BACKEND_STATE, BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, Svc};
+use skep_abi::{BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, Svc};
 use skep_netmodel::{BackendState, Change, Edit, ServiceSpec};
 
 use super::copies::Copies;
@@ -356,5 +356,5 @@ fn key(row: &Backend) -> (Ip, Be16) {
 }
 
 fn is_active(row: &Backend) -> bool {
-    row.flags & BACKEND_STATE == 0
+    row.flags.is_active()
 }

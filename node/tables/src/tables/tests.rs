@@ -363,7 +363,7 @@ fn an_address_as_a_whole_goes_with_its_last_port() {
             .unwrap(),
     );
     let whole = SvcKey::address(Ip::from(IpAddr::from([10, 96, 0, 1])));
-    assert_eq!(kernel.frontends[&whole].flags, skep_abi::SVC_ADDRESS);
+    assert_eq!(kernel.frontends[&whole].flags, skep_abi::SvcFlags::ADDRESS);
     kernel.apply(&tables.plan_changes(&[Change::Remove(name("p80"))]).unwrap());
     assert!(kernel.frontends.contains_key(&whole));
     let mut restored = Tables::restore(LIMITS, &kernel.dump());

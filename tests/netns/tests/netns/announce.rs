@@ -117,8 +117,8 @@ fn neighbours_find_an_address_at_the_node_that_announces_it() {
         ADDRESSES.map(who),
         [&cluster.pod(0, 0).name; 2].map(String::clone)
     );
-    assert!(first.counter(Metric::NeighbourReply) >= 2);
-    assert_eq!(second.counter(Metric::NeighbourReply), 0);
+    assert!(first.counter(Metric::NeighborReply) >= 2);
+    assert_eq!(second.counter(Metric::NeighborReply), 0);
 
     // Nobody asks now, so only the announcement can tell of the change.
     let former = known(&cluster, ADDRESSES[0]);

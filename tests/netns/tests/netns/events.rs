@@ -5,10 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use skep_abi::{REASON_RESET, REASON_UNANSWERED, REASON_UNKNOWN_PORT};
-use skep_bpf::{
-    FLOW_DECIDED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowEvents, FlowWatch, WATCHES_MAX,
-    reason_name,
-};
+use skep_bpf::{FlowEvent, FlowEvents, FlowVerdict, FlowWatch, WATCHES_MAX, reason_name};
 use skep_netmodel::Protocol;
 use skep_netns::{
     NODE, POD_PORT, World, ask_udp, call_tcp, cluster_ip, node_port, service, udp_socket,
@@ -18,7 +15,9 @@ use socket2::{Domain, Socket, Type};
 const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 10), 80);
 const DNS: SocketAddrV4 = SocketAddrV4::new(*VIP.ip(), 53);
 const EMPTY: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 11), 80);
-const ALL: u32 = 7;
+const ALL: FlowVerdict = FlowVerdict::FORWARDED
+    .union(FlowVerdict::REFUSED)
+    .union(FlowVerdict::DROPPED);
 
 /// Watches with these filters.
 pub(crate) fn watch(world: &World, watches: &[FlowWatch]) -> FlowEvents {
@@ -89,7 +88,7 @@ fn connections_and_refusals_are_reported_while_somebody_watches() {
     let client = &world.pods[0];
     call_tcp(&client.netns, VIP).unwrap();
     let all = FlowWatch {
-        verdicts: ALL,
+        verdicts: ALL.into(),
         ..FlowWatch::default()
     };
     let mut events = watch(&world, &[all]);
@@ -108,7 +107,7 @@ fn connections_and_refusals_are_reported_while_somebody_watches() {
     );
     assert_eq!(
         (event.verdict, event.reason, event.watches),
-        (FLOW_FORWARDED, 0, 1)
+        (FlowVerdict::FORWARDED, 0, 1)
     );
     assert!((1..10_000_000).contains(&event.latency_us), "{event:?}");
     let name = world
@@ -122,12 +121,15 @@ fn connections_and_refusals_are_reported_while_somebody_watches() {
     let pod = SocketAddrV4::new(world.pods[1].address, POD_PORT);
     call_tcp(&client.netns, pod).unwrap();
     let event = next(&mut events, |event| event.service == 0);
-    assert_eq!((event.dst, event.verdict), (ip(*pod.ip()), FLOW_FORWARDED));
+    assert_eq!(
+        (event.dst, event.verdict),
+        (ip(*pod.ip()), FlowVerdict::FORWARDED)
+    );
     assert_ne!(event.latency_us, 0);
 
     // The socket has no address yet when the call is refused, so the namespace tells who it was.
     call_tcp(&client.netns, EMPTY).unwrap_err();
-    let event = next(&mut events, |event| event.verdict == FLOW_REFUSED);
+    let event = next(&mut events, |event| event.verdict == FlowVerdict::REFUSED);
     assert_eq!(
         (event.dst, event.reason),
         (ip(*EMPTY.ip()), skep_abi::Metric::DropNoBackend as u32)
@@ -138,11 +140,11 @@ fn connections_and_refusals_are_reported_while_somebody_watches() {
     );
     call_tcp(&client.netns, SocketAddrV4::new(*VIP.ip(), 81)).unwrap_err();
     assert_eq!(
-        next(&mut events, |event| event.verdict == FLOW_REFUSED).reason,
+        next(&mut events, |event| event.verdict == FlowVerdict::REFUSED).reason,
         REASON_UNKNOWN_PORT
     );
     call_tcp(&client.netns, SocketAddrV4::new(*pod.ip(), 9)).unwrap_err();
-    let event = next(&mut events, |event| event.verdict == FLOW_REFUSED);
+    let event = next(&mut events, |event| event.verdict == FlowVerdict::REFUSED);
     assert_eq!((event.dst_port.get(), event.reason), (9, REASON_RESET));
     // This client gives up before it sends its SYN again.
     let silent = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 1), 7).into();
@@ -155,14 +157,14 @@ fn connections_and_refusals_are_reported_while_somebody_watches() {
         .enter(|| TcpStream::connect_timeout(&silent, Duration::from_millis(50)))
         .unwrap()
         .unwrap_err();
-    let event = next(&mut events, |event| event.verdict == FLOW_REFUSED);
+    let event = next(&mut events, |event| event.verdict == FlowVerdict::REFUSED);
     assert_eq!((event.dst_port.get(), event.reason), (7, REASON_UNANSWERED));
 
     ask_udp(&udp_socket(&client.netns), DNS).unwrap();
     let event = next(&mut events, |event| event.proto == skep_abi::PROTO_UDP);
     assert_eq!(
         (event.dst, event.service_port.get(), event.verdict),
-        (ip(*pod.ip()), 53, FLOW_FORWARDED)
+        (ip(*pod.ip()), 53, FlowVerdict::FORWARDED)
     );
 
     // From outside, a packet opens the flow.
@@ -192,7 +194,7 @@ fn decisions_about_a_followed_connection_are_reported() {
     let mut events = watch(
         &world,
         &[FlowWatch {
-            verdicts: ALL | u32::from(FLOW_DECIDED),
+            verdicts: (ALL | FlowVerdict::DECIDED).into(),
             addrs,
             netns,
             ..FlowWatch::default()
@@ -201,7 +203,7 @@ fn decisions_about_a_followed_connection_are_reported() {
     let (_, _, stream) = call_tcp(&client.netns, VIP).unwrap();
     let mut decided = Vec::new();
     let last = next(&mut events, |event| {
-        if event.verdict == FLOW_DECIDED {
+        if event.verdict == FlowVerdict::DECIDED {
             decided.push((
                 reason_name(event.reason),
                 event.src_port.get(),
@@ -209,7 +211,7 @@ fn decisions_about_a_followed_connection_are_reported() {
                 event.service_port.get(),
             ));
         }
-        event.verdict != FLOW_DECIDED
+        event.verdict != FlowVerdict::DECIDED
     });
     // The call, its SYN, and the answer. Later packets are not reported.
     let port = stream.local_addr().unwrap().port();
@@ -219,21 +221,24 @@ fn decisions_about_a_followed_connection_are_reported() {
         ("local_delivery", POD_PORT, port, 0),
     ];
     assert_eq!(decided, expected);
-    assert_eq!((last.verdict, last.src_port.get()), (FLOW_FORWARDED, port));
+    assert_eq!(
+        (last.verdict, last.src_port.get()),
+        (FlowVerdict::FORWARDED, port)
+    );
 
     // Plain flow watchers do not get these events.
     drop(stream);
     let mut events = watch(
         &world,
         &[FlowWatch {
-            verdicts: ALL,
+            verdicts: ALL.into(),
             ..FlowWatch::default()
         }],
     );
     call_tcp(&client.netns, VIP).unwrap();
     assert_eq!(
-        next(&mut events, |event| event.verdict != skep_abi::FLOW_DROPPED).verdict,
-        FLOW_FORWARDED
+        next(&mut events, |event| event.verdict != FlowVerdict::DROPPED).verdict,
+        FlowVerdict::FORWARDED
     );
 }
 
@@ -256,16 +261,16 @@ fn each_watcher_gets_what_it_asked_for() {
         &world,
         &[
             FlowWatch {
-                verdicts: ALL,
+                verdicts: ALL.into(),
                 ..pod
             },
             FlowWatch {
-                verdicts: ALL,
+                verdicts: ALL.into(),
                 services,
                 ..FlowWatch::default()
             },
             FlowWatch {
-                verdicts: FLOW_REFUSED.into(),
+                verdicts: FlowVerdict::REFUSED.into(),
                 ..FlowWatch::default()
             },
         ],

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
 use skep_abi::{
-    BACKEND_TERMINATING, BACKENDS, Backend, Be16, ENDPOINTS, Endpoint, IPCACHE, Ip, PROTO_TCP,
-    PrefixKey, SCOPE_EXTERNAL, SVC, SvcKey,
+    BACKENDS, Backend, BackendFlags, Be16, ENDPOINTS, Endpoint, IPCACHE, Ip, PROTO_TCP, PrefixKey,
+    SCOPE_EXTERNAL, SVC, SvcKey,
 };
 use skep_bpf::{ExplainContext, Explainer, Explanation, Question, Verdict};
 use skep_netmodel::{Change, Protocol, ServiceSpec};
@@ -165,7 +165,7 @@ fn row(stage: &Stage) -> (u32, Backend) {
             addr,
             port,
             proto: PROTO_TCP,
-            flags: 0,
+            flags: Default::default(),
             service,
             weight: skep_netmodel::WEIGHT_DEFAULT,
             pad: [0; 6],
@@ -211,7 +211,7 @@ fn a_stale_row() {
     assert_eq!(answer.outcome.reason, "no_route");
     stage.repair();
     let terminating = Backend {
-        flags: BACKEND_TERMINATING,
+        flags: BackendFlags::TERMINATING,
         ..backend
     };
     write_element(
@@ -268,7 +268,7 @@ fn a_pod_behind_another_interface() {
         id: current.id,
         host_mac,
         pod_mac,
-        flags: 0,
+        flags: Default::default(),
         netns: 0,
     };
     write_element(

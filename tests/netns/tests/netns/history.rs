@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use serde_json::json;
-use skep_abi::{FLOW_DROPPED, FLOW_FORWARDED, FlowWatch, Metric, RECENT_PER_MINUTE_MAX};
+use skep_abi::{FlowVerdict, FlowWatch, Metric, RECENT_PER_MINUTE_MAX};
 use skep_netmodel::Owner;
 use skep_netns::{
     Cluster, Member, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, call, datagrams, datagrams_at,
@@ -16,7 +16,7 @@ const HOUR: Duration = Duration::from_hours(1);
 
 /// Source, destination, protocol and count, sorted. A count is at most 3, because it includes the
 /// handshakes that slow neighbour discovery repeats.
-fn kept(node: &Member, verdict: u8) -> Vec<(IpAddr, SocketAddr, u8, u32)> {
+fn kept(node: &Member, verdict: FlowVerdict) -> Vec<(IpAddr, SocketAddr, u8, u32)> {
     let watch = FlowWatch {
         verdicts: verdict.into(),
         ..FlowWatch::default()
@@ -71,11 +71,11 @@ fn each_client_and_port_has_one_entry_without_a_watcher() {
         }
     }
     expected.sort_unstable();
-    assert_eq!(kept(&cluster.nodes[0], FLOW_FORWARDED), expected);
+    assert_eq!(kept(&cluster.nodes[0], FlowVerdict::FORWARDED), expected);
     expected.retain(|(_, to, ..): &(_, SocketAddr, _, _)| {
         cluster.pod(1, 0).addresses.contains(&to.ip())
     });
-    assert_eq!(kept(&cluster.nodes[1], FLOW_FORWARDED), expected);
+    assert_eq!(kept(&cluster.nodes[1], FlowVerdict::FORWARDED), expected);
 
     set_policy(&cluster.nodes[0], json!({"policyTypes": ["Ingress"]}));
     let to = SocketAddr::new(cluster.pod(0, 1).addresses[0], 9);
@@ -84,7 +84,7 @@ fn each_client_and_port_has_one_entry_without_a_watcher() {
         (0..2).for_each(|_| send())
     });
     assert_eq!(
-        kept(&cluster.nodes[0], FLOW_DROPPED),
+        kept(&cluster.nodes[0], FlowVerdict::DROPPED),
         [(client.addresses[0], to, 17, 2)]
     );
 }
@@ -117,7 +117,7 @@ fn a_scan_does_not_displace_the_flows_of_others() {
         (1..30_000).for_each(|port| drop(socket.send_to(b"x", (OUTSIDE, port))))
     });
     call(&other.netns, OUTSIDE_V6).unwrap();
-    let (scanned, others): (Vec<_>, Vec<_>) = kept(node, FLOW_FORWARDED)
+    let (scanned, others): (Vec<_>, Vec<_>) = kept(node, FlowVerdict::FORWARDED)
         .into_iter()
         .partition(|it| it.0 == scanner.addresses[0]);
     assert!(
@@ -194,7 +194,7 @@ fn probes_of_a_deleted_pod_are_left_out() {
         [pod.addresses[0], pod.addresses[1], remote].map(|to| call(&node.netns, to).unwrap());
     node.datapath().remove_endpoint(&pod.addresses).unwrap();
     assert!(
-        kept(node, FLOW_FORWARDED)
+        kept(node, FlowVerdict::FORWARDED)
             .iter()
             .any(|(_, to, ..)| to.ip() == pod.addresses[0])
     );

@@ -3,9 +3,7 @@
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use skep_bpf::{
-    FLOW_DROPPED, FLOW_REFUSED, FlowWatch, KernelDrops, Metric, WATCHES_MAX, reason_name,
-};
+use skep_bpf::{FlowVerdict, FlowWatch, KernelDrops, Metric, WATCHES_MAX, reason_name};
 use skep_netmodel::Protocol;
 use skep_netns::{
     Cluster, Member, OUTSIDE, OUTSIDE_V6, Setup, ask, backend, call, cluster_ip, datagrams,
@@ -19,7 +17,7 @@ const PORT: u16 = 9;
 
 fn failures() -> FlowWatch {
     FlowWatch {
-        verdicts: (FLOW_DROPPED | FLOW_REFUSED).into(),
+        verdicts: (FlowVerdict::DROPPED | FlowVerdict::REFUSED).into(),
         ..FlowWatch::default()
     }
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep_abi::{CONFIG_DEBUG, CONFIG_WATCHED};
+use skep_abi::ConfigFlags;
 
 use super::Node;
 use crate::connections::hooked;
 
 const RINGS: [&str; 3] = ["AYA_LOGS", "FLOW_EVENTS", "SUSPECTS"];
 /// The flags with which programs write to all rings.
-const FLAGS: u32 = CONFIG_DEBUG | CONFIG_WATCHED;
+const FLAGS: ConfigFlags = ConfigFlags::DEBUG.union(ConfigFlags::WATCHED);
 
 /// A `skep net` command that runs until it is dropped.
 struct Watcher(Child);
@@ -74,10 +74,10 @@ impl Node<'_> {
             })?;
         }
         drop(watchers);
-        self.wait_for_flags(0)
+        self.wait_for_flags(ConfigFlags::empty())
     }
 
-    fn wait_for_flags(&self, wanted: u32) -> Result<()> {
+    fn wait_for_flags(&self, wanted: ConfigFlags) -> Result<()> {
         self.run.eventually("the watchers", || {
             let flags = self.kernel()?.config()?.flags & FLAGS;
             ensure!(

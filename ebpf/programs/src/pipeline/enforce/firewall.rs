@@ -5,7 +5,7 @@
 //! before any on the way out.
 
 use skep_abi::{
-    Be16, CONFIG_NODE_POLICY, EP_INGRESS, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP, TcProgram, ZONE_NODE,
+    Be16, ConfigFlags, EndpointFlags, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP, TcProgram, ZONE_NODE,
 };
 use skep_global::global;
 use skep_logic::{End, Packet as _, Part, Transport};
@@ -15,7 +15,7 @@ use crate::kernel::fib::ANY_LEN;
 use crate::kernel::skb::Skb;
 use crate::kernel::socket::NODE_NETNS;
 use crate::maps::config;
-use crate::pipeline::enforce::verdict::{EP_FRONTEND, evaluate_policy, is_allowed};
+use crate::pipeline::enforce::verdict::{evaluate_policy, is_allowed};
 use crate::pipeline::{classify, track};
 use crate::step::Step;
 use crate::table::address::{is_node, is_secondary};
@@ -39,7 +39,7 @@ pub enum Role {
 /// Applies the node's policies, if it has any.
 #[inline(always)]
 pub fn check(skb: Skb, cx: &mut Context, role: Role) -> Step {
-    if !cx.is_on(CONFIG_NODE_POLICY) || !enter_node_zone(skb, cx, role) {
+    if !cx.is_on(ConfigFlags::NODE_POLICY) || !enter_node_zone(skb, cx, role) {
         return Ok(());
     }
     track::track_packet(cx);
@@ -58,12 +58,12 @@ fn enter_node_zone(skb: Skb, cx: &mut Context, role: Role) -> bool {
     let tuple = &cx.flow.tuple;
     // The node always reaches its pods.
     let directions = if is_at_pod(cx) || role == Role::Frontend {
-        EP_INGRESS
+        EndpointFlags::INGRESS_POLICY
     } else {
-        !0
+        EndpointFlags::POLICY
     };
-    let flags = config().map_or(0, |config| config.node_policy()) & directions;
-    let applies = flags != 0
+    let flags = config().map_or(EndpointFlags::empty(), |config| config.node_policy()) & directions;
+    let applies = !flags.is_empty()
         && !is_secondary(skb.ifindex())
         && match role {
             Role::Receiver => !is_exempt(skb, cx) && is_local(skb, cx),
@@ -82,12 +82,7 @@ fn enter_node_zone(skb: Skb, cx: &mut Context, role: Role) -> bool {
     if applies {
         let node = End {
             ifindex: 0,
-            flags: flags
-                | if role == Role::Frontend {
-                    EP_FRONTEND
-                } else {
-                    0
-                },
+            flags: flags | EndpointFlags::FRONTEND.when(role == Role::Frontend),
             netns: NODE_NETNS,
         };
         (cx.search.src, cx.search.dst) = if role == Role::Sender {

@@ -1,6 +1,6 @@
 //! NetworkPolicies and ClusterNetworkPolicies.
 
-use skep_abi::{CT_SNAT, CtKind, Endpoint, TcProgram};
+use skep_abi::{CtEntryFlags, CtKind, Endpoint, TcProgram};
 use skep_logic::End;
 
 use crate::context::Context;
@@ -13,8 +13,9 @@ use crate::step::Step;
 /// subject to them.
 #[inline(always)]
 pub fn check(skb: Skb, cx: &mut Context) -> Step {
-    let is_hairpin =
-        cx.is_from_pod() && cx.conn.is(CtKind::SERVICE) && cx.conn.entry.flags & CT_SNAT != 0;
+    let is_hairpin = cx.is_from_pod()
+        && cx.conn.is(CtKind::SERVICE)
+        && cx.conn.entry.flags.contains(CtEntryFlags::SNAT);
     if cx.src.ifindex == cx.dst.ifindex || is_hairpin {
         return Ok(());
     }

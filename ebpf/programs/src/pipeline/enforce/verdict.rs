@@ -1,8 +1,8 @@
 //! The verdict on a packet, by its connection or by the policy tables.
 
 use skep_abi::{
-    CONFIG_FOLLOWED, CT_ALLOWED, CT_DENIED, CT_ONE_WAY, CT_PICKED_UP, CtKind, FLOW_AUDITED,
-    FLOW_DECIDED, Metric, PROTO_TCP, REASON_ALLOWED, ZONE_NODE,
+    ConfigFlags, CtEntryFlags, CtKind, CtVerdict, EndpointFlags, FlowVerdict, Metric, PROTO_TCP,
+    REASON_ALLOWED, ZONE_NODE,
 };
 use skep_global::global;
 use skep_logic::{TCP_RST, Transport, Verdict, denied, evaluate, verdict_stamp};
@@ -17,13 +17,12 @@ use crate::step::{Step, drop_if};
 use crate::table::conntrack::{demote_connection, find_connection, generation};
 use crate::table::policy::Rules;
 
-/// Flag of [`skep_logic::End::flags`]: the end is a Service's frontend, which opens no connection.
-pub const EP_FRONTEND: u32 = 1 << 16;
-
 /// Whether the current policy has allowed the packet's connection. A SYN may be for a new one.
 #[inline(always)]
 pub fn is_allowed(cx: &Context) -> bool {
-    !cx.conn.is(CtKind::NONE) && !cx.flow.is_syn() && cx.conn.verdict(generation()) == CT_ALLOWED
+    !cx.conn.is(CtKind::NONE)
+        && !cx.flow.is_syn()
+        && cx.conn.verdict(generation()) == CtVerdict::ALLOWED
 }
 
 /// Evaluates the policies for the ends in `cx.search`, and keeps the verdict.
@@ -54,18 +53,21 @@ fn evaluate_flow(skb: Skb, cx: &mut Context) -> Step {
     let current = if goes_on {
         cx.conn.verdict(cx.generation)
     } else {
-        0
+        CtVerdict::empty()
     };
-    drop_if(current == CT_DENIED, reason(cx, denied(&cx.search.dst)))?;
+    drop_if(
+        current == CtVerdict::DENIED,
+        reason(cx, denied(&cx.search.dst)),
+    )?;
     let opener = match goes_on {
         true if cx.conn.is_reply() => Opener::Destination,
         false if cx.ip.proto == PROTO_TCP && !cx.flow.opens => find_opener(skb, cx),
         _ => Opener::Source,
     };
     cx.key.set(&cx.flow.tuple);
-    cx.search.is_open = current & CT_ALLOWED != 0;
+    cx.search.is_open = current.contains(CtVerdict::ALLOWED);
     let is_picked_up = if goes_on {
-        cx.conn.entry.flags & CT_PICKED_UP != 0
+        cx.conn.entry.flags.contains(CtEntryFlags::PICKED_UP)
     } else {
         cx.flow.is_midstream()
     };
@@ -73,13 +75,14 @@ fn evaluate_flow(skb: Skb, cx: &mut Context) -> Step {
     let verdict = evaluate_policies(cx, opener);
     let is_new_direction = cx.conn.is_reply() && !goes_on;
     if goes_on || (verdict.is_ok() && !cx.conn.is(CtKind::NONE) && !is_new_direction) {
-        let bits = verdict_stamp(cx.generation, cx.conn.entry.serial)
-            | if verdict.is_ok() {
-                CT_ALLOWED
-            } else {
-                CT_DENIED
-            };
-        cx.conn.with_row(|row| row.verdict = bits);
+        let stamp = verdict_stamp(cx.generation, cx.conn.entry.serial);
+        let cached = if verdict.is_ok() {
+            CtVerdict::ALLOWED
+        } else {
+            CtVerdict::DENIED
+        };
+        let stamped = cached.toggle_stamp(stamp);
+        cx.conn.with_row(|row| row.verdict = stamped);
         return verdict;
     }
     verdict?;
@@ -90,12 +93,9 @@ fn evaluate_flow(skb: Skb, cx: &mut Context) -> Step {
         return Ok(());
     }
     track::prepare(skb, cx, CtKind::PLAIN.0, opener == Opener::Destination);
-    cx.new.verdict = CT_ALLOWED;
-    cx.conn.entry.flags |= if cx.search.dst.flags & EP_FRONTEND == 0 {
-        0
-    } else {
-        CT_ONE_WAY
-    };
+    cx.new.verdict = CtVerdict::ALLOWED;
+    cx.conn.entry.flags |=
+        CtEntryFlags::ONE_WAY.when(cx.search.dst.flags.contains(EndpointFlags::FRONTEND));
     let is_full = track::add_as_is(cx) == Err(Metric::DropTableFull.into());
     // An open connection goes on without an entry, because its socket tells who opened it.
     drop_if(is_full && !cx.flow.is_midstream(), Metric::DropTableFull)
@@ -108,7 +108,7 @@ fn evaluate_icmp_error(cx: &mut Context) -> Step {
     (cx.key, cx.clash) = (cx.flow.tuple.reversed(), cx.conn);
     if (!cx.clash.is(CtKind::NONE)
         || (cx.search.is_from_stack && find_connection(&cx.key, &mut cx.clash, cx.now)))
-        && cx.clash.verdict(cx.generation) & CT_ALLOWED != 0
+        && cx.clash.verdict(cx.generation).contains(CtVerdict::ALLOWED)
     {
         return Ok(());
     }
@@ -125,10 +125,10 @@ fn evaluate_policies(cx: &mut Context, opener: Opener) -> Step {
     drop_if(verdict != Verdict::Pass, reason(cx, verdict))?;
     if cx.search.audit != Verdict::Pass {
         count(Metric::PolicyAudited);
-        report_packet(cx, FLOW_AUDITED, reason(cx, cx.search.audit) as u32);
+        report_packet(cx, FlowVerdict::AUDITED, reason(cx, cx.search.audit) as u32);
     }
-    if cx.is_on(CONFIG_FOLLOWED) {
-        report_packet(cx, FLOW_DECIDED, REASON_ALLOWED);
+    if cx.is_on(ConfigFlags::FOLLOWED) {
+        report_packet(cx, FlowVerdict::DECIDED, REASON_ALLOWED);
     }
     Ok(())
 }
@@ -147,14 +147,14 @@ fn reason(cx: &Context, verdict: Verdict) -> Metric {
 /// is asked, and two must agree, so that no pod decides which of another's rules apply.
 #[global]
 fn find_opener(skb: Skb, cx: &mut Context) -> Opener {
-    if cx.search.dst.flags & EP_FRONTEND != 0 {
+    if cx.search.dst.flags.contains(EndpointFlags::FRONTEND) {
         return Opener::Source;
     }
-    if cx.search.src.netns == 0 || cx.search.src.flags == 0 {
+    if cx.search.src.netns == 0 || cx.search.src.flags.is_empty() {
         return ask_sockets(skb, cx, false);
     }
     let opener = ask_sockets(skb, cx, true);
-    if cx.search.dst.flags == 0 || ask_sockets(skb, cx, false) == opener {
+    if cx.search.dst.flags.is_empty() || ask_sockets(skb, cx, false) == opener {
         opener
     } else {
         Opener::Unknown

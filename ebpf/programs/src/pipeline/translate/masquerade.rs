@@ -2,8 +2,7 @@
 //! (ADR 222).
 
 use skep_abi::{
-    CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_MASQUERADE, CT_CHAINED, CT_REPLY, CT_SNAT, CtKind,
-    CtState, Metric, PROTO_TCP, PROTO_UDP,
+    ConfigFlags, CtCache, CtEntryFlags, CtKind, CtState, CtVerdict, Metric, PROTO_TCP, PROTO_UDP,
 };
 use skep_global::global;
 use skep_logic::{TCP_RST, TCP_SYN, Transport, is_tentative};
@@ -25,7 +24,7 @@ use crate::table::conntrack::{find_connection, generation, may_be_tracked, now};
 #[global]
 pub fn masquerade(skb: Skb, cx: &mut Context, has_egress: bool) -> Step {
     // On a bridge such as Docker's, netfilter sees replies first, and could not undo its DNAT.
-    if (!has_egress && !cx.is_on(CONFIG_MASQUERADE))
+    if (!has_egress && !cx.is_on(ConfigFlags::MASQUERADE))
         || (skb.was_for_host() && is_secondary(skb.ifindex()))
     {
         return Ok(());
@@ -74,10 +73,10 @@ pub fn masquerade(skb: Skb, cx: &mut Context, has_egress: bool) -> Step {
 #[global]
 pub fn masquerade_known(skb: Skb, cx: &mut Context) -> Step {
     let is_usual = cx.flow.transport == Transport::Ports
-        && cx.remote == 0
+        && cx.remote.is_empty()
         && !cx.conn.is_reply()
         && cx.ip.hops() > 1
-        && !cx.is_on(CONFIG_EGRESS | CONFIG_ENCRYPTED)
+        && !cx.is_on(ConfigFlags::EGRESS | ConfigFlags::ENCRYPTED)
         && route::find(skb, cx)
         && !is_secondary(cx.route.fib.ifindex)
         && is_unchanged(cx, cx.route.fib.ifindex)
@@ -94,7 +93,7 @@ pub fn masquerade_known(skb: Skb, cx: &mut Context) -> Step {
 /// Whether the connection has last left through this interface, and the node still has its address.
 #[inline(always)]
 fn is_unchanged(cx: &Context, out: u32) -> bool {
-    cx.conn.with_row(|row| row.backend) == out && is_of_stack(&cx.conn.entry.to.src)
+    cx.conn.with_row(|row| row.cache.out_ifindex()) == out && is_of_stack(&cx.conn.entry.to.src)
 }
 
 /// Whether the packet's connection is masqueraded, and can stay as it is. As in netfilter, a new
@@ -113,7 +112,8 @@ fn is_current(skb: Skb, cx: &mut Context, out: u32) -> bool {
         || ((out == 0 || route::find_source(skb, cx, out))
             && cx.conn.entry.to.src == cx.egress.addr);
     if is_same {
-        cx.conn.with_row(|row| row.backend = out);
+        cx.conn
+            .with_row(|row| row.cache = CtCache::of_out_ifindex(out));
     }
     is_same
 }
@@ -127,7 +127,7 @@ fn prepare_masquerade(skb: Skb, cx: &mut Context, out: u32) -> bool {
         return false;
     }
     cx.generation = generation();
-    let mut verdict = 0;
+    let mut verdict = CtVerdict::empty();
     if !cx.conn.is(CtKind::NONE) {
         verdict = cx.conn.verdict(cx.generation);
         cx.conn.release();
@@ -137,8 +137,10 @@ fn prepare_masquerade(skb: Skb, cx: &mut Context, out: u32) -> bool {
     let is_chained = may_be_tracked(&cx.flow.tuple)
         && track::has_clash(cx, false, false)
         && cx.clash.is_translated();
-    cx.conn.entry.flags = CT_SNAT | if is_chained { CT_CHAINED } else { 0 };
-    (cx.conn.entry.to.src, cx.new.verdict, cx.new.backend) = (cx.egress.addr, verdict, out);
+    cx.conn.entry.flags = CtEntryFlags::SNAT | CtEntryFlags::CHAINED.when(is_chained);
+    cx.conn.entry.to.src = cx.egress.addr;
+    cx.new.verdict = verdict;
+    cx.new.cache = CtCache::of_out_ifindex(out);
     true
 }
 
@@ -176,7 +178,7 @@ pub fn track_reply(cx: &mut Context) {
         && cx.conn.is(CtKind::MASQUERADE)
         && !cx.conn.is_reply()
     {
-        cx.conn.entry.flags |= CT_REPLY;
+        cx.conn.entry.flags |= CtEntryFlags::REPLY;
     } else {
         cx.conn.clear();
     }
@@ -232,7 +234,10 @@ fn is_contested(skb: Skb, cx: &mut Context) -> bool {
 pub fn spare_inbound(skb: Skb, cx: &mut Context) -> Step {
     let is_new =
         (cx.flow.opens || cx.flow.is_generic()) && cx.conn.is(CtKind::NONE) && !cx.is_rewritten;
-    if !is_new || !cx.is_on(CONFIG_MASQUERADE | CONFIG_EGRESS) || remote_flags(&cx.ip.src) != 0 {
+    if !is_new
+        || !cx.is_on(ConfigFlags::MASQUERADE | ConfigFlags::EGRESS)
+        || !remote_flags(&cx.ip.src).is_empty()
+    {
         return Ok(());
     }
     // The pod may have a masqueraded flow with the same ports.
@@ -259,7 +264,7 @@ pub fn spare_inbound(skb: Skb, cx: &mut Context) -> Step {
 /// If the protocol has no ports, a pod that has the tuple loses it.
 #[inline(always)]
 pub fn spare_host(skb: Skb, cx: &mut Context) {
-    if cx.is_on(CONFIG_MASQUERADE) && cx.conn.is(CtKind::NONE) && vacate_tuple(skb, cx) {
+    if cx.is_on(ConfigFlags::MASQUERADE) && cx.conn.is(CtKind::NONE) && vacate_tuple(skb, cx) {
         // Without an entry, the next packet tries again.
         let _ = add_unmasqueraded(skb, cx, CtKind::PLAIN.0);
     }

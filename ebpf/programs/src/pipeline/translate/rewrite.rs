@@ -1,6 +1,6 @@
 //! Applies a connection's translation to its packet.
 
-use skep_abi::CT_METERED;
+use skep_abi::CtEntryFlags;
 use skep_global::global;
 use skep_logic::{crc32c_multiply, is_common, rewrite, rewrite_rare};
 
@@ -16,7 +16,7 @@ pub fn rewrite_packet(mut skb: Skb, cx: &mut Context) -> Step {
         cx.is_rewritten = true;
         cx.arrived.set(&cx.flow.tuple);
     }
-    if cx.conn.entry.flags & CT_METERED != 0 {
+    if cx.conn.entry.flags.contains(CtEntryFlags::METERED) {
         meter_skb(skb, cx);
     }
     if !is_common(&cx.ip) {
@@ -37,7 +37,7 @@ pub fn restore(skb: Skb, cx: &mut Context) -> Step {
         return Ok(());
     }
     cx.conn.entry.to.set(&cx.arrived);
-    cx.conn.entry.flags &= !CT_METERED;
+    cx.conn.entry.flags.remove(CtEntryFlags::METERED);
     rewrite_packet(skb, cx)
 }
 

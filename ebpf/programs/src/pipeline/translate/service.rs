@@ -5,12 +5,9 @@ mod sleep;
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use skep_abi::{
-    Be16, CONFIG_DRAINING, CONFIG_FOREIGN, CONFIG_INHERITS, CONFIG_JOINING, CONFIG_WATCHED,
-    CT_COUNTED, CT_ENDED, CT_ONE_WAY, CT_SLEEPS, CT_SNAT, CtKind, FLOW_FORWARDED, FLOW_REFUSED,
+    Be16, ConfigFlags, CtCache, CtEntryFlags, CtKind, CtStatusFlags, CtTransport, FlowVerdict,
     Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP, REASON_UNKNOWN_BACKEND,
-    REASON_UNKNOWN_PORT, REMOTE_NODE, REMOTE_PODS, SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL,
-    SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SLEEPS,
-    SVC_SOURCES, SVC_TWO_SCOPES, Source, SvcKey, TcProgram,
+    REASON_UNKNOWN_PORT, RemoteFlags, SCOPE_EXTERNAL, Source, SvcFlags, SvcKey, TcProgram,
 };
 use skep_global::global;
 use skep_logic::{
@@ -37,7 +34,7 @@ use crate::table::inherited::is_inherited;
 use crate::table::service::Services;
 
 /// The flags of a node port whose backends depend on the client.
-const SPLIT_NODE_PORT: u32 = SVC_NODE_PORT | SVC_TWO_SCOPES;
+const SPLIT_NODE_PORT: SvcFlags = SvcFlags::NODE_PORT.union(SvcFlags::TWO_SCOPES);
 
 /// Result of [`find_service`] and [`pick_backend`].
 #[repr(u32)]
@@ -72,13 +69,13 @@ pub fn balance(skb: Skb, cx: &mut Context) -> Step {
         return Ok(());
     }
     if !cx.flow.opens && !cx.conn.is(CtKind::NONE) {
-        return if cx.conn.status.flags & CT_ENDED == 0 {
+        return if !cx.conn.status.flags.contains(CtStatusFlags::ENDED) {
             Ok(())
         } else {
             reject(skb, cx, Cause::PORT)
         };
     }
-    if cx.flow.opens || (cx.flow.is_midstream() && (cx.is_inbound() || cx.remote == 0)) {
+    if cx.flow.opens || (cx.flow.is_midstream() && (cx.is_inbound() || cx.remote.is_empty())) {
         connect_to_backend(skb, cx)
     } else if cx.flow.transport == Transport::Error && cx.is_inbound() {
         forward_error(skb, cx)
@@ -96,7 +93,7 @@ fn connect_to_backend(skb: Skb, cx: &mut Context) -> Step {
     if found != Lookup::Unchanged && cx.is_inbound() {
         found = admit_inbound(skb, cx, found);
     }
-    if found == Lookup::Found && cx.picked.frontend.flags & SVC_SLEEPS != 0 {
+    if found == Lookup::Found && cx.picked.frontend.flags.contains(SvcFlags::SLEEPS) {
         found = sleep::admit_to_sleeper(skb, cx);
     }
     if found == Lookup::Found {
@@ -115,8 +112,8 @@ fn connect_to_backend(skb: Skb, cx: &mut Context) -> Step {
     if cx.flow.opens {
         track::note_handshake(cx);
         add_stat(cx.conn.entry.service, FLOW, 0);
-        if cx.is_on(CONFIG_WATCHED) {
-            report_packet(cx, FLOW_FORWARDED, 0);
+        if cx.is_on(ConfigFlags::WATCHED) {
+            report_packet(cx, FlowVerdict::FORWARDED, 0);
         }
     }
     Ok(())
@@ -125,14 +122,14 @@ fn connect_to_backend(skb: Skb, cx: &mut Context) -> Step {
 /// Whether kube-proxy's rules or one of their flows get the packet (ADR 349).
 #[inline(always)]
 fn is_left_to_netfilter(cx: &Context) -> bool {
-    cx.is_on(CONFIG_DRAINING | CONFIG_INHERITS) && is_for_kube_proxy(cx)
+    cx.is_on(ConfigFlags::DRAINING | ConfigFlags::INHERITS) && is_for_kube_proxy(cx)
 }
 
 #[global]
 fn is_for_kube_proxy(cx: &Context) -> bool {
-    let is_unlisted = cx.is_on(CONFIG_JOINING) && !cx.flow.opens;
+    let is_unlisted = cx.is_on(ConfigFlags::JOINING) && !cx.flow.opens;
     cx.conn.is(CtKind::NONE)
-        && (cx.is_on(CONFIG_DRAINING)
+        && (cx.is_on(ConfigFlags::DRAINING)
             || is_unlisted
             || (!cx.flow.is_syn() && is_inherited(&cx.flow.tuple)))
 }
@@ -159,7 +156,7 @@ fn admit_inbound(skb: Skb, cx: &mut Context, found: Lookup) -> Lookup {
         // The policies of the pod's node have not seen the backend.
         Lookup::Found if !cx.flow.opens && is_pods(&tuple.src) => Lookup::UnknownBackend,
         Lookup::Found
-            if flags & SVC_EXTERNAL_IP != 0
+            if flags.contains(SvcFlags::EXTERNAL_IP)
                 && is_of_stack(&tuple.dst)
                 && socket_state(skb, NODE_NETNS, tuple) != 0 =>
         {
@@ -190,7 +187,7 @@ fn refuse(skb: Skb, cx: &mut Context, why: Lookup) -> Step {
         Lookup::NoBackend => {
             add_stat(cx.service, REFUSED, 0);
             // Without an answer, a load balancer tries another node.
-            if cx.picked.frontend.flags & SVC_REMOTE_ONLY != 0 {
+            if cx.picked.frontend.flags.contains(SvcFlags::REMOTE_ONLY) {
                 return Err(Metric::DropNoLocalBackend.into());
             }
             cx.count(skb, Metric::DropNoBackend);
@@ -198,7 +195,7 @@ fn refuse(skb: Skb, cx: &mut Context, why: Lookup) -> Step {
         }
         _ => return Err(Metric::DropBackendRace.into()),
     };
-    report_packet(cx, FLOW_REFUSED, reason);
+    report_packet(cx, FlowVerdict::REFUSED, reason);
     reject(skb, cx, Cause::PORT)
 }
 
@@ -213,7 +210,7 @@ pub fn refuse_transit(skb: Skb, cx: &mut Context) -> Step {
     let loops = SVC.contains(SvcKey::external_address(cx.ip.dst))
         && !is_discovery
         && !is_left_to_netfilter(cx)
-        && (cx.flow.opens || !cx.is_on(CONFIG_FOREIGN))
+        && (cx.flow.opens || !cx.is_on(ConfigFlags::FOREIGN))
         && !is_pods(&cx.ip.dst)
         && !find_egress(&cx.ip.src, &mut cx.egress)
         && cx
@@ -233,7 +230,7 @@ pub fn refuse_transit(skb: Skb, cx: &mut Context) -> Step {
 #[global]
 fn forward_error(skb: Skb, cx: &mut Context) -> Step {
     if find_service(cx) != Lookup::Found
-        || cx.picked.frontend.flags & SVC_DSR == 0
+        || !cx.picked.frontend.flags.contains(SvcFlags::DSR)
         || pick_backend(skb, cx) != Lookup::Found
     {
         return Ok(());
@@ -261,7 +258,7 @@ fn find_service(cx: &mut Context) -> Lookup {
         scope: SCOPE_EXTERNAL,
     };
     // If another CNI manages the pod network, another service proxy may know the connection.
-    let may_be_known_elsewhere = !cx.flow.opens && cx.is_on(CONFIG_FOREIGN);
+    let may_be_known_elsewhere = !cx.flow.opens && cx.is_on(ConfigFlags::FOREIGN);
     let frontend = &mut cx.picked.frontend;
     if !find(&services, &mut cx.frontend, frontend) {
         let is_refused = !may_be_known_elsewhere && is_service_address(&services, tuple.dst);
@@ -278,7 +275,7 @@ fn find_service(cx: &mut Context) -> Lookup {
         return Lookup::Found;
     }
     // A pod is inside the cluster, also if its own node has not translated the node port.
-    if frontend.flags & SPLIT_NODE_PORT == SPLIT_NODE_PORT
+    if frontend.flags.contains(SPLIT_NODE_PORT)
         && is_pods(&tuple.src)
         && !find_internal(&services, &mut cx.frontend, frontend)
     {
@@ -287,7 +284,10 @@ fn find_service(cx: &mut Context) -> Lookup {
     if may_be_known_elsewhere && !is_hashed(frontend, false) {
         return Lookup::Unchanged;
     }
-    if frontend.flags & (SVC_NODE_PORT | SVC_EXTERNAL) == 0 {
+    if !frontend
+        .flags
+        .intersects(SvcFlags::NODE_PORT | SvcFlags::EXTERNAL)
+    {
         return Lookup::Internal;
     }
     let client = || {
@@ -299,7 +299,7 @@ fn find_service(cx: &mut Context) -> Lookup {
             },
         )
     };
-    if frontend.flags & SVC_SOURCES == 0 || SOURCES.get(&client()).is_some() {
+    if !frontend.flags.contains(SvcFlags::SOURCES) || SOURCES.get(&client()).is_some() {
         Lookup::Found
     } else {
         Lookup::SourceDenied
@@ -312,7 +312,7 @@ fn previous(cx: &Context) -> Previous {
     let entry = &cx.conn.entry;
     let known = !cx.conn.is(CtKind::NONE) && entry.service == cx.picked.frontend.service;
     let row = if known {
-        cx.conn.with_row(|row| row.backend)
+        cx.conn.with_row(|row| row.cache.backend())
     } else {
         0
     };
@@ -330,27 +330,26 @@ fn previous(cx: &Context) -> Previous {
     }
 }
 
-/// The socket of a pod's datagram, in the form of [`skep_abi::CtRow::acks`]; 0 for other packets.
+/// The socket of a pod's datagram, in the form of [`CtTransport::socket`]; 0 for other packets.
 #[inline(always)]
-fn sending_socket(skb: Skb, cx: &Context) -> [u16; 2] {
+fn sending_socket(skb: Skb, cx: &Context) -> u32 {
     let is_datagram = cx.ip.proto == PROTO_UDP && cx.is_from_pod();
     let cookie = if is_datagram {
         skb.socket_cookie(cx.flow.tuple.src_port)
     } else {
         0
     };
-    [cookie as u16, (cookie >> 16) as u16]
+    cookie as u32
 }
 
 /// Records the socket of a tracked flow, and returns whether it replaces another (ADR 363).
 #[inline(always)]
 fn note_socket(skb: Skb, cx: &Context) -> bool {
     let socket = sending_socket(skb, cx);
-    let replace =
-        |last: &mut [u16; 2]| *last != socket && core::mem::replace(last, socket) != [0; 2];
-    socket != [0; 2]
+    let replace = |last: &mut u32| *last != socket && core::mem::replace(last, socket) != 0;
+    socket != 0
         && cx.conn.is(CtKind::SERVICE)
-        && cx.conn.with_row(|row| replace(&mut row.acks))
+        && cx.conn.with_row(|row| replace(row.transport.socket_mut()))
 }
 
 /// Whether the Service still admits the packet's client, and lists its backend in the same row.
@@ -389,7 +388,8 @@ fn pick_backend(skb: Skb, cx: &mut Context) -> Lookup {
             if last.known && to.dst == backend.addr && to.dst_port == backend.port =>
         {
             if last.row != cx.picked.row {
-                cx.conn.with_row(|row| row.backend = cx.picked.row);
+                cx.conn
+                    .with_row(|row| row.cache = CtCache::of_backend(cx.picked.row));
             }
             Lookup::Unchanged
         }
@@ -404,13 +404,13 @@ fn pick_backend(skb: Skb, cx: &mut Context) -> Lookup {
 #[global]
 fn prepare_connection(skb: Skb, cx: &mut Context) {
     track::prepare(skb, cx, CtKind::SERVICE.0, false);
-    cx.new.acks = sending_socket(skb, cx);
+    cx.new.transport = CtTransport::of_socket(sending_socket(skb, cx));
     let entry = &mut cx.conn.entry;
     let backend = &cx.picked.backend;
     let flags = cx.picked.frontend.flags;
     (entry.to.dst, entry.to.dst_port, entry.service) =
         (backend.addr, backend.port, backend.service);
-    cx.new.backend = cx.picked.row;
+    cx.new.cache = CtCache::of_backend(cx.picked.row);
     classify::destination(cx, true);
     let addr = &cx.picked.backend.addr;
     let sees_client = if cx.is_inbound() {
@@ -420,20 +420,20 @@ fn prepare_connection(skb: Skb, cx: &mut Context) {
     };
     if !sees_client
         && cx.is_inbound()
-        && flags & SVC_DSR != 0
+        && flags.contains(SvcFlags::DSR)
         && route::can_route_unchanged(skb, cx)
     {
-        (cx.conn.entry.kind, cx.conn.entry.flags) = (CtKind::DSR, CT_ONE_WAY);
+        (cx.conn.entry.kind, cx.conn.entry.flags) = (CtKind::DSR, CtEntryFlags::ONE_WAY);
         return;
     }
-    if flags & SVC_LEAST_CONNECTIONS != 0 && cx.ip.proto == PROTO_TCP {
-        cx.new.status.flags |= CT_COUNTED;
+    if flags.contains(SvcFlags::LEAST_CONNECTIONS) && cx.ip.proto == PROTO_TCP {
+        cx.new.status.flags |= CtStatusFlags::COUNTED;
     }
     if !sees_client {
         choose_source(skb, cx);
     }
-    if flags & SVC_SLEEPS != 0 {
-        cx.conn.entry.flags |= CT_SLEEPS;
+    if flags.contains(SvcFlags::SLEEPS) {
+        cx.conn.entry.flags |= CtEntryFlags::SLEEPS;
     }
 }
 
@@ -444,7 +444,7 @@ fn choose_source(skb: Skb, cx: &mut Context) {
         return;
     };
     let is_external = cx.is_inbound()
-        && remote_flags(backend) & (REMOTE_PODS | REMOTE_NODE) == 0
+        && !remote_flags(backend).intersects(RemoteFlags::PODS | RemoteFlags::NODE)
         && route::find_source(skb, cx, 0);
     let own = if cx.ip.v4 {
         &config.node_v4
@@ -454,5 +454,5 @@ fn choose_source(skb: Skb, cx: &mut Context) {
     if !is_external {
         cx.egress.addr = *own;
     }
-    (cx.conn.entry.to.src, cx.conn.entry.flags) = (cx.egress.addr, CT_SNAT);
+    (cx.conn.entry.to.src, cx.conn.entry.flags) = (cx.egress.addr, CtEntryFlags::SNAT);
 }

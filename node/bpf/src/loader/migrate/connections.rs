@@ -7,9 +7,9 @@ use std::mem::offset_of;
 use std::os::fd::{AsFd as _, OwnedFd};
 
 use skep_abi::{
-    Be16, CONFIG, CONNTRACK, CT_ALLOWED, CT_CHAINED, CT_CHARGED, CT_DENIED, CT_INDEX, CT_ONE_WAY,
-    CT_REPLY, CT_SNAT, Config, CtEntry, CtImport, CtKind, CtRow, CtState, CtStatus, Ip, Metric,
-    PROTO_SCTP, PROTO_TCP, PROTO_UDP, Tuple,
+    Be16, CONFIG, CONNTRACK, CT_INDEX, Config, CtCache, CtEntry, CtEntryFlags, CtImport, CtKind,
+    CtRow, CtState, CtStatus, CtStatusFlags, CtTransport, CtVerdict, Ip, Metric, PROTO_SCTP,
+    PROTO_TCP, PROTO_UDP, Tuple,
 };
 use skep_logic::{is_closed, ticks_left};
 
@@ -137,13 +137,13 @@ impl FormerTable {
             if row.status.state == CtState::SYN_SENT {
                 row.status.state = CtState::UNACKNOWLEDGED;
             }
-            let is_wanted = entry.flags & CT_REPLY == 0
+            let is_wanted = !entry.flags.contains(CtEntryFlags::REPLY)
                 && is_of(row.status, &entry)
                 && row.status.seen >= since;
             is_wanted.then_some(CtImport {
                 row: CtRow {
-                    verdict: row.verdict & (CT_ALLOWED | CT_DENIED),
-                    acks: [0; 2],
+                    verdict: row.verdict & (CtVerdict::ALLOWED | CtVerdict::DENIED),
+                    transport: CtTransport::default(),
                     ..row
                 },
                 entry,
@@ -169,7 +169,7 @@ impl FormerTable {
         {
             let mut connection = translated(key, flow);
             if connection.entry.kind == CtKind::MASQUERADE && has_reply(&connection.row.original)? {
-                connection.entry.flags |= CT_CHAINED;
+                connection.entry.flags |= CtEntryFlags::CHAINED;
             }
             if key.zone == 1 || !has_reply(&connection.entry.to)? {
                 all.push(connection);
@@ -240,10 +240,10 @@ fn translated(key: &Tuple, flow: &NatFlow) -> CtImport {
         (other.reversed(), own.reversed())
     };
     let (kind, flags) = match (flow.service, to.src == original.src) {
-        _ if flow.is_direct != 0 => (CtKind::DSR, CT_ONE_WAY),
-        (0, true) => (CtKind::REMAPPED, 0),
-        (0, false) => (CtKind::MASQUERADE, CT_SNAT),
-        (_, keeps_address) => (CtKind::SERVICE, if keeps_address { 0 } else { CT_SNAT }),
+        _ if flow.is_direct != 0 => (CtKind::DSR, CtEntryFlags::ONE_WAY),
+        (0, true) => (CtKind::REMAPPED, CtEntryFlags::empty()),
+        (0, false) => (CtKind::MASQUERADE, CtEntryFlags::SNAT),
+        (_, keeps_address) => (CtKind::SERVICE, CtEntryFlags::SNAT.when(!keeps_address)),
     };
     let state = match flow.tcp {
         [_, _, _, 1] => CtState::CLOSE,
@@ -265,7 +265,7 @@ fn translated(key: &Tuple, flow: &NatFlow) -> CtImport {
     };
     CtImport {
         row: CtRow {
-            backend: flow.backend,
+            cache: CtCache::of_backend(flow.backend),
             ..allowed(original, state, flow.checked_ns)
         },
         entry,
@@ -306,12 +306,12 @@ fn allowed(original: Tuple, tcp_state: CtState, seen_ns: u64) -> CtRow {
         seen: ticks(seen_ns),
         serial: 0,
         state,
-        flags: if is_closed(state) { 0 } else { CT_CHARGED },
+        flags: CtStatusFlags::CHARGED.when(!is_closed(state)),
     };
     CtRow {
         status,
         original,
-        verdict: CT_ALLOWED,
+        verdict: CtVerdict::ALLOWED,
         ..CtRow::default()
     }
 }

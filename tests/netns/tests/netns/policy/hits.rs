@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use skep_abi::{Metric, REASON_ALLOWED};
-use skep_bpf::{FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FlowWatch};
+use skep_bpf::{FlowVerdict, FlowWatch};
 use skep_netmodel::AUDIT;
 use skep_netns::{call_tcp, counter};
 
@@ -43,7 +43,7 @@ fn rules_count_their_look_ups_and_drops_are_reported() {
     call_tcp(&stage.world.pods[1].netns, target(80)).unwrap();
     assert_eq!(hits(&stage), counts(1, 0));
     let followed = FlowWatch {
-        verdicts: FLOW_DECIDED.into(),
+        verdicts: FlowVerdict::DECIDED.into(),
         ..FlowWatch::default()
     };
     let mut events = watch(&stage.world, &[followed]);
@@ -56,7 +56,7 @@ fn rules_count_their_look_ups_and_drops_are_reported() {
     );
 
     let drops = FlowWatch {
-        verdicts: FLOW_DROPPED.into(),
+        verdicts: FlowVerdict::DROPPED.into(),
         ..FlowWatch::default()
     };
     let mut events = watch(&stage.world, &[drops]);
@@ -97,7 +97,7 @@ fn a_policy_in_audit_mode_reports_what_it_would_deny() {
     let mut events = watch(
         &stage.world,
         &[FlowWatch {
-            verdicts: FLOW_AUDITED.into(),
+            verdicts: FlowVerdict::AUDITED.into(),
             ..FlowWatch::default()
         }],
     );

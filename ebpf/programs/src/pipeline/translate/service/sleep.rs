@@ -1,6 +1,6 @@
 //! Load balancing for Services that scale to zero (ADR 353).
 
-use skep_abi::{CT_SLEEPS, CT_SNAT, CtKind, PROTO_UDP};
+use skep_abi::{CtEntryFlags, CtKind, PROTO_UDP};
 use skep_global::global;
 
 use super::{Lookup, find_service, pick_backend, prepare_connection, refuse};
@@ -85,5 +85,5 @@ fn choose_host_source(skb: Skb, cx: &mut Context) {
     } else {
         &cx.ip.src
     };
-    (entry.flags, entry.ifindex) = (CT_SNAT | CT_SLEEPS, skb.ifindex());
+    (entry.flags, entry.ifindex) = (CtEntryFlags::SNAT | CtEntryFlags::SLEEPS, skb.ifindex());
 }
