@@ -7,9 +7,9 @@ use anyhow::{Context, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::Client;
 use kube::config::Kubeconfig;
+use skep_netmodel::slice::Slice;
 use skep_server::{Token, TokenEntry, TokenUse};
 
 use crate::admin::Admin;
@@ -142,27 +142,14 @@ pub(crate) async fn ca_bundle(client: &Client, kubeconfig: &Kubeconfig) -> Resul
 
 /// Returns the API server URLs for nodes, which may differ from the local one.
 pub(crate) async fn servers(client: &Client) -> Result<String> {
-    let api = kube::Api::<EndpointSlice>::namespaced(client.clone(), "default");
+    let api = kube::Api::<Slice>::namespaced(client.clone(), "default");
     let slice = api
         .get("kubernetes")
         .await
         .context("read the endpoints of the API")?;
-    let port = slice
-        .ports
-        .iter()
-        .flatten()
-        .find_map(|port| port.port)
-        .context("the API has no port")?;
-    let addresses = slice
-        .endpoints
-        .iter()
-        .flatten()
-        .flat_map(|endpoint| &endpoint.addresses);
-    let url = |address: &String| match address.contains(':') {
-        true => format!("https://[{address}]:{port}"),
-        false => format!("https://{address}:{port}"),
-    };
-    Ok(addresses.map(url).collect::<Vec<_>>().join(","))
+    slice.ports().next().context("the API has no port")?;
+    let urls = slice.servers().map(|server| format!("https://{server}"));
+    Ok(Vec::from_iter(urls).join(","))
 }
 
 fn print(entries: &[TokenEntry]) {

@@ -2,6 +2,7 @@
 
 mod layers;
 mod layout;
+mod slices;
 
 use std::process::{Command, ExitCode};
 
@@ -35,6 +36,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         }
     };
     check("layers", &layers::check);
+    check("slices", &slices::check);
     check("fmt", &|| fmt(args.fix));
     check("layout", &layout::check);
     check("docs", &|| docs::check(&paths::root()));

@@ -12,6 +12,7 @@ use skep_abi::{BACKENDS, NAMES, SVC};
 use skep_benchmark::Unit;
 use skep_bpf::Datapath;
 use skep_guard::Netns;
+use skep_netmodel::slice::Slice;
 use skep_netmodel::{Model, NodeIdentity};
 
 use crate::catalog::{
@@ -496,7 +497,7 @@ fn apply(
     for (service, slices) in objects {
         slices
             .iter()
-            .for_each(|slice| changes.extend(model.upsert_slice(slice).changes));
+            .for_each(|slice| changes.extend(model.upsert_slice(&Slice::decode(slice)).changes));
         changes.extend(model.upsert_service(service).changes);
     }
     datapath.apply_services(&changes)?;

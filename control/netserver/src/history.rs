@@ -6,13 +6,13 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
-use kube::ResourceExt as _;
-use prost::Message as _;
+use kube::{Resource, ResourceExt as _};
 use serde_json::Value;
 use skep_apiserver::ObjectChange;
 use skep_netmodel::ObjectName;
+use skep_netmodel::slice::{Endpoint, Slice};
 use skep_netstream::report::HistoryEntry;
-use skep_netstream::{Streamed, v1};
+use skep_netstream::{Streamed as _, decode_slice, slice_entry};
 
 /// Changes of a Service that `skep net service history` shows. They are kept in each server's
 /// memory until the Service is deleted.
@@ -102,18 +102,16 @@ pub(crate) fn of_slice(
     is_live: bool,
 ) -> Option<HistoryEntry> {
     let differences = |before: &EndpointSlice, now: &EndpointSlice| {
-        let [before, now] = [before, now].map(|it| {
-            it.value()
-                .and_then(|it| v1::Slice::decode(it).ok())
-                .unwrap_or_default()
-        });
+        // Through the stream's encoding, which drops what nodes do not use.
+        let [before, now] =
+            [before, now].map(|it| decode_slice(&slice_entry(it)).unwrap_or_default());
         let old = by_address(&before);
         let new = by_address(&now);
         let changed = new
             .iter()
             .filter(|(address, endpoint)| old.get(*address) != Some(endpoint));
         let changed = changed.map(|(address, endpoint)| {
-            match (endpoint.terminating, old.contains_key(address)) {
+            match (endpoint.conditions.terminating, old.contains_key(address)) {
                 (true, _) => format!("{address} terminating"),
                 (false, true) => format!("{address} changed"),
                 (false, false) => format!("{address} added"),
@@ -123,7 +121,7 @@ pub(crate) fn of_slice(
             .keys()
             .filter(|address| !new.contains_key(*address))
             .map(|it| format!("{it} removed"));
-        (before.ports != now.ports)
+        (before.published_ports() != now.published_ports())
             .then(|| "ports".to_owned())
             .into_iter()
             .chain(changed)
@@ -133,20 +131,12 @@ pub(crate) fn of_slice(
     entry(change, before, now, is_live, differences)
 }
 
-fn by_address(slice: &v1::Slice) -> BTreeMap<String, &v1::Endpoint> {
-    let text = |it: &v1::Endpoint| {
-        it.address()
-            .map(|ip| ip.to_string())
-            .or_else(|| it.addresses.first().cloned())
-    };
-    slice
-        .endpoints
-        .iter()
-        .filter_map(|endpoint| Some((text(endpoint)?, endpoint)))
-        .collect()
+fn by_address(slice: &Slice) -> BTreeMap<String, &Endpoint> {
+    let endpoints = slice.endpoints().iter();
+    endpoints.map(|it| (it.address.to_string(), it)).collect()
 }
 
-fn entry<K: Streamed>(
+fn entry<K: Resource<DynamicType = ()>>(
     change: &ObjectChange,
     before: Option<&K>,
     now: Option<&K>,

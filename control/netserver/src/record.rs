@@ -13,11 +13,13 @@ use prost::Message as _;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use skep_apiserver::{FeedSource, ObjectChange};
+use skep_netmodel::slice::Slice;
 use skep_netmodel::{ClusterNetworkPolicy, NODE_POLICY_PREFIX, ObjectName, PolicyScope};
 use skep_netstream::report::HistoryEntry;
 use skep_netstream::v1::Entry;
 use skep_netstream::{
     NODE_FEATURE, PEER_ADDRESSES_MAX, Streamed, hash, host_ports, peer_addresses, set_pod_ranges,
+    slice_entry,
 };
 
 use crate::cluster_policies::NodePeer;
@@ -154,7 +156,10 @@ impl Record {
                     is_live,
                 );
                 Object::Slice(
-                    now.and_then(|now| Some((Encoded::of(&now.entry())?, SliceRecord::of(&now)))),
+                    now.and_then(|now| {
+                        let record = SliceRecord::of(&Slice::decode(&now));
+                        Some((Encoded::of(&slice_entry(&now))?, record))
+                    }),
                     entry,
                 )
             }

@@ -2,19 +2,12 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
-use kube::ResourceExt as _;
 use skep_netmodel::ObjectName;
+use skep_netmodel::slice::Slice;
 use skep_netstream::hash;
 
 use crate::interest::decrement;
 use crate::record::Labels;
-
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
-const MANAGED_BY: (&str, &str) = (
-    "endpointslice.kubernetes.io/managed-by",
-    "endpointslice-controller.k8s.io",
-);
 
 pub(crate) struct SliceRecord {
     pub(crate) service: String,
@@ -37,30 +30,15 @@ pub(crate) struct Services {
 }
 
 impl SliceRecord {
-    pub(crate) fn of(slice: &EndpointSlice) -> Self {
-        let is_managed = slice
-            .labels()
-            .get(MANAGED_BY.0)
-            .is_some_and(|manager| manager == MANAGED_BY.1);
-        let ready = |endpoint: &Endpoint| {
-            let conditions = endpoint.conditions.clone().unwrap_or_default();
-            let uid = endpoint
-                .target_ref
-                .as_ref()?
-                .uid
-                .as_ref()
-                .filter(|_| is_managed)?;
-            (conditions.ready != Some(false) && conditions.terminating != Some(true))
-                .then(|| hash(uid))
-        };
-        let service = slice
-            .labels()
-            .get(SERVICE_NAME)
-            .cloned()
-            .unwrap_or_default();
+    pub(crate) fn of(slice: &Slice) -> Self {
+        let ready = slice
+            .ready()
+            .filter(|it| slice.is_managed && !it.conditions.terminating);
         Self {
-            service,
-            ready: slice.endpoints.iter().flatten().filter_map(ready).collect(),
+            service: slice.service.clone().unwrap_or_default(),
+            ready: ready
+                .filter_map(|it| it.pod_uid.as_deref().map(hash))
+                .collect(),
         }
     }
 }

@@ -8,9 +8,10 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use serde::{Deserialize, Serialize};
 use serde_json::Result;
 use serde_json::value::RawValue;
+use skep_netmodel::slice::Slice;
 
 use crate::index::Index;
-use crate::object::{Named, Pod, Service, Slice, Workload};
+use crate::object::{Named, Pod, Service, Workload};
 use crate::policy::Policy;
 use crate::{Finding, ingress, policy, service};
 

@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, HashMap};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use skep_kubernetes::selector;
+use skep_netmodel::slice::Slice;
 
 use crate::finding::Problem;
-use crate::object::{Labels, Meta, Pod, Service, Slice, Time};
+use crate::object::{Labels, Meta, Pod, Service, Time};
 use crate::policy::Policy;
 use crate::{Cluster, Finding, Kind, Severity};
 
@@ -86,10 +87,11 @@ impl<'a> Index<'a> {
             findings: Vec::new(),
         };
         for slice in &cluster.slices {
-            if let Some(service) = slice.metadata.labels.get("kubernetes.io/service-name") {
+            if let Some(service) = &slice.service {
+                let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
                 index
                     .slices
-                    .entry((&slice.metadata.namespace, service))
+                    .entry((namespace, service))
                     .or_default()
                     .push(slice);
             }

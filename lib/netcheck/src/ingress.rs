@@ -150,7 +150,7 @@ fn backend(
     let mut slices = index.slices.get(&(namespace, name)).into_iter().flatten();
     (is_broken
         && index.cluster.knows(Kind::EndpointSlice, namespace)
-        && !slices.any(|it| it.is_ready()))
+        && !slices.any(|it| it.ready().next().is_some()))
     .then(|| {
         Error.of(
             "NoEndpoints",

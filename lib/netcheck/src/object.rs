@@ -52,33 +52,6 @@ pub(crate) struct Service {
     pub(crate) status: ServiceStatus,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Slice {
-    pub(crate) metadata: Meta,
-    endpoints: Option<Vec<Endpoint>>,
-    pub(crate) ports: Option<Vec<SlicePort>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Endpoint {
-    conditions: EndpointConditions,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct EndpointConditions {
-    ready: Option<bool>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct SlicePort {
-    pub(crate) name: Option<String>,
-    pub(crate) protocol: Option<String>,
-}
-
 /// A pod, or the template of a workload under the workload's name.
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -227,15 +200,6 @@ impl Service {
 
     pub(crate) fn is_dns(&self) -> bool {
         self.metadata.namespace == "kube-system" && self.metadata.name == "kube-dns"
-    }
-}
-
-impl Slice {
-    pub(crate) fn is_ready(&self) -> bool {
-        self.endpoints
-            .iter()
-            .flatten()
-            .any(|endpoint| endpoint.conditions.ready != Some(false))
     }
 }
 

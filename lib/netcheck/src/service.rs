@@ -9,11 +9,12 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use skep_netmodel::slice::Slice;
 
 use crate::Severity::{Error, Note, Warning};
 use crate::finding::{Problem, some_of};
 use crate::index::Index;
-use crate::object::{Meta, Pod, Service, Slice, protocol};
+use crate::object::{Meta, Pod, Service, protocol};
 use crate::{Kind, nearest, policy};
 
 /// The labels that controllers add to those of a template.
@@ -213,7 +214,11 @@ fn ready_slices<'a>(index: &Index<'a>, service: &'a Service) -> Option<Vec<&'a S
     index
         .cluster
         .knows(Kind::EndpointSlice, namespace)
-        .then(|| slices.filter(|slice| slice.is_ready()).collect())
+        .then(|| {
+            slices
+                .filter(|slice| slice.ready().next().is_some())
+                .collect()
+        })
 }
 
 fn manual_endpoints(index: &Index<'_>, service: &Service) -> Vec<Problem> {
@@ -236,13 +241,8 @@ fn manual_endpoints(index: &Index<'_>, service: &Service) -> Vec<Problem> {
             &remedy,
         )];
     }
-    let offered = slices.iter().flat_map(|slice| slice.ports.iter().flatten());
-    let offered = Vec::from_iter(offered.map(|it| {
-        (
-            it.name.as_deref().unwrap_or_default(),
-            protocol(&it.protocol),
-        )
-    }));
+    let offered = slices.iter().flat_map(|slice| slice.ports());
+    let offered = Vec::from_iter(offered.map(|it| (it.name.as_str(), it.protocol.name())));
     let ports = service
         .ports()
         .iter()

@@ -1,7 +1,6 @@
 //! The ready nodes and their zones, from which the demand for a Service is estimated.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Node;
@@ -9,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::ZONE;
 
-/// The hash of a node's name, as in the network stream. Its text stands in for the name.
+/// The hash of a node's name, as in the network stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeId([u8; 8]);
 
@@ -53,18 +52,9 @@ impl NodeId {
         Self(hash.to_be_bytes())
     }
 
-    /// From a node's name, or from the text of an id.
+    /// From a node's name.
     pub fn of(name: &str) -> Self {
-        let hashed = name
-            .strip_prefix('#')
-            .and_then(|digits| u64::from_str_radix(digits, 16).ok());
-        hashed.map_or_else(|| Self(hash(name)), Self::from_hash)
-    }
-}
-
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "#{:x}", u64::from_be_bytes(self.0))
+        Self(hash(name))
     }
 }
 

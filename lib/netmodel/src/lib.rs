@@ -1,6 +1,8 @@
 //! Computes the desired tables of a node from Kubernetes objects.
 //!
-//! [`Model`] takes Services and EndpointSlices in any order, and returns the service ports whose
+//! [`slice::Slice`] is the decoded EndpointSlice that all of Skep reads.
+//!
+//! [`Model`] takes Services and slices in any order, and returns the service ports whose
 //! desired state has changed ([`Outcome`]). It computes only the affected Service. The result does
 //! not depend on the order of the objects. Host ports of pods ([`HostPorts`]) are treated like
 //! Services. [`Adjustments`] add a node's ejections and slow starts to the result.
@@ -21,6 +23,7 @@
 
 mod adjust;
 mod backups;
+mod candidates;
 mod census;
 mod claims;
 mod edit;
@@ -41,7 +44,7 @@ mod route_mtu;
 mod routing;
 mod selector;
 mod service;
-mod slice;
+pub mod slice;
 mod spec;
 mod suggest;
 mod tiers;

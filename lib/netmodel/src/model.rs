@@ -9,15 +9,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use self::edit::Summary;
 use self::tiers::{TierContext, Tiering};
+use crate::candidates::{Candidates, SliceKey};
 use crate::claims::{Claims, HOST_PORT_CREATED_S};
 use crate::host_port::{self, HostPorts};
 use crate::service::{Decoded, Port, decode_service, is_own};
-use crate::slice::{Slice, decode_slice, service_of};
+use crate::slice::{Origin, Slice};
 use crate::spec::{
     Backend, BackendState, Frontend, FrontendAddress, HealthCheck, Scope, ServiceSpec, table_size,
 };
@@ -49,10 +49,10 @@ const MAGLEV_SLOTS: usize = 4;
 pub struct Model {
     node: NodeIdentity,
     services: HashMap<ObjectName, Decoded>,
-    /// By Service; sorted by the slice's name.
-    slices: HashMap<ObjectName, Vec<(String, Slice)>>,
+    /// By Service; sorted by key.
+    slices: HashMap<ObjectName, Vec<Candidates>>,
     /// The Service of each slice. The label may change.
-    slice_service: HashMap<ObjectName, ObjectName>,
+    slice_service: HashMap<Origin, ObjectName>,
     /// By owner; sorted by name, and never empty.
     specs: HashMap<ObjectName, Vec<Arc<ServiceSpec>>>,
     summaries: BTreeMap<ObjectName, Summary>,
@@ -167,16 +167,18 @@ impl Model {
     }
 
     /// Adds or updates an EndpointSlice.
-    pub fn upsert_slice(&mut self, slice: &EndpointSlice) -> Outcome {
+    pub fn upsert_slice(&mut self, slice: &Slice) -> Outcome {
         let mut problems = Vec::new();
-        let Some(name) = object_name("EndpointSlice", &slice.metadata, &mut problems) else {
+        if object_name("EndpointSlice", &slice.metadata, &mut problems).is_none() {
             return Outcome {
                 problems,
                 ..Outcome::default()
             };
-        };
-        let decoded = decode_slice(slice, &name, &self.node, &mut problems);
-        let service = service_of(slice).map(|service| ObjectName::new(&name.namespace, service));
+        }
+        problems.extend(slice.problems());
+        let origin = slice.origin();
+        let decoded = Candidates::new(SliceKey::of(&origin), slice, &self.node);
+        let service = slice.service_name().filter(|_| !slice.skips_proxy);
         let mut outcome = Outcome {
             problems,
             ..Outcome::default()
@@ -185,16 +187,16 @@ impl Model {
         if service.is_some() {
             self.add_local(&decoded, &mut outcome.local);
         }
-        let former = self.unlink_slice(&name, &mut outcome.local);
+        let former = self.unlink_slice(&origin, &mut outcome.local);
         let mut touched: BTreeSet<ObjectName> = former.into_iter().collect();
         if let Some(service) = service {
+            self.remember_slice(&service, &decoded.key, None);
             let slices = self.slices.entry(service.clone()).or_default();
-            let at = slices.partition_point(|(it, _)| *it < name.name);
+            let at = slices.partition_point(|it| it.key < decoded.key);
             // Most Services have one slice, and there are many Services.
             slices.reserve_exact(1);
-            slices.insert(at, (name.name.clone(), decoded));
-            self.remember_slice(&service, &name.name, Slice::default());
-            self.slice_service.insert(name, service.clone());
+            slices.insert(at, decoded);
+            self.slice_service.insert(origin, service.clone());
             touched.insert(service);
         }
         touched
@@ -207,11 +209,9 @@ impl Model {
     }
 
     /// Removes an EndpointSlice.
-    pub fn remove_slice(&mut self, namespace: &str, name: &str) -> Outcome {
+    pub fn remove_slice(&mut self, origin: &Origin) -> Outcome {
         let mut outcome = Outcome::default();
-        if let Some(service) =
-            self.unlink_slice(&ObjectName::new(namespace, name), &mut outcome.local)
-        {
+        if let Some(service) = self.unlink_slice(origin, &mut outcome.local) {
             outcome.extend(self.refresh_slices(&service));
             outcome.extend(self.refresh_backed(&service));
         }
@@ -228,10 +228,10 @@ impl Model {
     }
 
     /// Removes all EndpointSlices that are not listed, after a relist.
-    pub fn retain_slices(&mut self, listed: &[ObjectName]) -> Outcome {
+    pub fn retain_slices(&mut self, listed: &[Origin]) -> Outcome {
         let mut all = Outcome::default();
-        for name in missing(self.slice_service.keys(), listed) {
-            all.extend(self.remove_slice(&name.namespace, &name.name));
+        for origin in missing(self.slice_service.keys(), listed) {
+            all.extend(self.remove_slice(&origin));
         }
         all
     }
@@ -284,7 +284,7 @@ impl Model {
         self.node.zone = zone;
         let mut hinted = BTreeSet::new();
         for (service, slices) in &mut self.slices {
-            for (_, slice) in slices {
+            for slice in slices {
                 hinted.extend(
                     slice
                         .set_zone(self.node.zone.as_ref())
@@ -331,26 +331,27 @@ impl Model {
 
     fn unlink_slice(
         &mut self,
-        name: &ObjectName,
+        origin: &Origin,
         local: &mut Vec<(IpAddr, bool)>,
     ) -> Option<ObjectName> {
-        let service = self.slice_service.remove(name)?;
+        let service = self.slice_service.remove(origin)?;
+        let key = SliceKey::of(origin);
         if let Some(slices) = self.slices.get_mut(&service) {
             let former = slices
-                .binary_search_by(|(it, _)| it.cmp(&name.name))
+                .binary_search_by(|it| it.key.cmp(&key))
                 .map(|at| slices.remove(at));
             if slices.is_empty() {
                 self.slices.remove(&service);
             }
-            if let Ok((name, former)) = former {
+            if let Ok(former) = former {
                 self.remove_local(&former, local);
-                self.remember_slice(&service, &name, former);
+                self.remember_slice(&service, &key, Some(former));
             }
         }
         Some(service)
     }
 
-    fn add_local(&mut self, slice: &Slice, changes: &mut Vec<(IpAddr, bool)>) {
+    fn add_local(&mut self, slice: &Candidates, changes: &mut Vec<(IpAddr, bool)>) {
         for address in slice.local() {
             let slices = self.local.entry(address).or_default();
             *slices += 1;
@@ -360,7 +361,7 @@ impl Model {
         }
     }
 
-    fn remove_local(&mut self, slice: &Slice, changes: &mut Vec<(IpAddr, bool)>) {
+    fn remove_local(&mut self, slice: &Candidates, changes: &mut Vec<(IpAddr, bool)>) {
         for address in slice.local() {
             let left = self.local.get(&address).map_or(0, |slices| slices - 1);
             if left > 0 {
@@ -706,17 +707,14 @@ impl fmt::Display for Change {
 }
 
 /// The entries of a Service. Counting stops soon after its limit.
-fn entries<'a>(
-    service: &Decoded,
-    slices: impl Iterator<Item = &'a (String, Slice)> + Clone,
-) -> u64 {
+fn entries<'a>(service: &Decoded, slices: impl Iterator<Item = &'a Candidates> + Clone) -> u64 {
     let mut total = 0;
-    let has_weights = slices.clone().any(|(_, slice)| slice.has_weights());
+    let has_weights = slices.clone().any(|slice| slice.has_weights());
     for port in &service.ports {
         // A slice without backends costs time for each port too.
         let backends = slices
             .clone()
-            .map(|(_, slice)| slice.backends_len(port))
+            .map(|slice| slice.backends_len(port))
             .sum::<usize>();
         let backends = backends.max(slices.clone().count());
         let has_table =
@@ -759,19 +757,27 @@ fn is_split(service: &Decoded, port: &Port) -> bool {
 }
 
 /// Addresses of active backends on this node.
-fn local_backends(port: &Port, slices: &[(String, Slice)]) -> impl Iterator<Item = IpAddr> {
+fn local_backends(port: &Port, slices: &[Candidates]) -> impl Iterator<Item = IpAddr> {
     let best = backends_of(port, slices).into_iter();
     best.filter(|(backend, place)| backend.state == BackendState::Active && place.is_local())
         .map(|(one, _)| one.address)
 }
 
 /// Backends of a port, in its family. If several slices have a backend, its best state counts.
-fn backends_of(port: &Port, slices: &[(String, Slice)]) -> Vec<(Backend, Locality)> {
+fn backends_of(port: &Port, slices: &[Candidates]) -> Vec<(Backend, Locality)> {
     let mut best: Vec<_> = slices
         .iter()
-        .flat_map(|(_, slice)| slice.backends(port))
+        .flat_map(|slice| slice.backends(port))
         .collect();
-    best.sort_by_key(|(backend, _)| (backend.address, backend.port, backend.state, backend.weight));
+    best.sort_by_key(|(backend, _)| {
+        (
+            backend.address,
+            backend.port,
+            backend.state,
+            backend.cluster,
+            backend.weight,
+        )
+    });
     best.dedup_by_key(|(backend, _)| (backend.address, backend.port));
     best
 }
@@ -781,7 +787,7 @@ fn backends_of(port: &Port, slices: &[(String, Slice)]) -> Vec<(Backend, Localit
 fn specs_of(
     service: &Decoded,
     port: &Port,
-    slices: &[(String, Slice)],
+    slices: &[Candidates],
     around: TierContext<'_>,
 ) -> Vec<ServiceSpec> {
     let best = backends_of(port, slices);
@@ -837,11 +843,11 @@ fn specs_of(
 }
 
 /// Names in `current` that are not listed.
-fn missing<'a>(
-    current: impl Iterator<Item = &'a ObjectName>,
-    listed: &[ObjectName],
-) -> BTreeSet<ObjectName> {
-    let listed: HashSet<&ObjectName> = listed.iter().collect();
+fn missing<'a, T: Clone + Ord + std::hash::Hash + 'a>(
+    current: impl Iterator<Item = &'a T>,
+    listed: &[T],
+) -> BTreeSet<T> {
+    let listed: HashSet<&T> = listed.iter().collect();
     current
         .filter(|name| !listed.contains(name))
         .cloned()

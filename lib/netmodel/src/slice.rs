@@ -1,253 +1,550 @@
-//! Decodes EndpointSlices.
+//! The one reading of EndpointSlices (ADR 369).
+//!
+//! A [`Slice`] is an EndpointSlice with its addresses and ports parsed and Kubernetes' defaults
+//! applied. The service tables, the DNS server, the ingress proxy, the controllers and the CLI all
+//! read this type. `./x lint` keeps the API's type out of other code.
+//!
+//! There are two sources. [`Slice::decode`] reads the API's object, and so does `Deserialize`, so
+//! `Api::<Slice>` works. The network stream fills a [`Slice::new`] from its own encoding.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
 
-use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
-use skep_balancing::{WEIGHT_DEFAULT, WEIGHTS, parse_weights};
+use k8s_openapi::api::discovery::v1 as api;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::jiff::Timestamp;
+use serde::{Deserialize, Deserializer};
+use skep_balancing::{Invalid, WEIGHT_DEFAULT, WEIGHTS, parse_weights};
 
-use crate::ObjectName;
-use crate::problem::Problem;
-use crate::service::{Port, is_for_another_proxy};
-use crate::spec::{Backend, BackendState, Protocol};
-use crate::traffic::{Locality, NodeIdentity};
+use crate::service::is_for_another_proxy;
+use crate::{BackendState, NodeId, ObjectName, Problem, Protocol};
 
-/// Label that names the Service of a slice.
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
+/// The label that names the Service of a slice.
+pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
+/// The annotation with the time of the change that caused a version of a slice.
+pub const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
-/// Usable backends of a slice: each endpoint at each port.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Slice {
-    /// Sorted.
-    ports: Vec<SlicePort>,
-    endpoints: Vec<(BackendState, IpAddr, Locality)>,
-    /// The number of endpoints with an IPv6 address.
-    v6_len: usize,
-    /// Addresses of its endpoints that are on this node.
-    local: BTreeSet<IpAddr>,
-    /// The zones in hints, with the index of their endpoint.
-    zones: Vec<(usize, Vec<String>)>,
-    /// The weights in its annotation.
-    weights: BTreeMap<IpAddr, u16>,
+const KIND: &str = "EndpointSlice";
+const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+const CONTROLLER: &str = "endpointslice-controller.k8s.io";
+
+/// A decoded EndpointSlice.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Slice {
+    /// Only the namespace, name, UID and resource version.
+    pub metadata: ObjectMeta,
+    /// The cluster that has the slice and its endpoints.
+    pub cluster: ClusterId,
+    /// The name of its Service, in the same namespace.
+    pub service: Option<String>,
+    /// Whether its labels exclude service proxies. DNS and the ingress proxy still use it.
+    pub skips_proxy: bool,
+    /// Whether the EndpointSlice controller manages it. Not in the network stream.
+    pub is_managed: bool,
+    /// The time of the change that caused this version.
+    pub triggered_at: Option<Timestamp>,
+    /// `None` if the type is unknown. The slice then has no endpoints.
+    address_type: Option<AddressType>,
+    ports: Vec<Port>,
+    endpoints: Vec<Endpoint>,
+    /// The port numbers that do not fit 16 bits or are 0, each with its index.
+    invalid_ports: Vec<(usize, i32)>,
+    invalid_weights: Option<Box<Invalid>>,
 }
 
+/// A cluster that backends can be in.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ClusterId(pub u8);
+
+/// Where backends come from. Slices of different clusters may have the same name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Origin {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The slice's namespace and name.
+    pub slice: ObjectName,
+}
+
+/// The `addressType` of a slice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddressType {
+    /// `IPv4`
+    Ipv4,
+    /// `IPv6`
+    Ipv6,
+    /// `FQDN`
+    Fqdn,
+}
+
+/// A port of all endpoints of a slice.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct SlicePort {
-    name: String,
-    protocol: Protocol,
-    number: u16,
+pub struct Port {
+    /// The name of the Service's port; empty if it has none.
+    pub name: String,
+    /// The protocol.
+    pub protocol: Protocol,
+    /// The target port.
+    pub number: u16,
+}
+
+/// An endpoint, usually a pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoint {
+    /// Its first address.
+    pub address: Address,
+    /// Its further addresses, which are interchangeable with the first.
+    pub other_addresses: Box<[Address]>,
+    /// Its conditions.
+    pub conditions: Conditions,
+    /// Its weight relative to the Service's other endpoints, at least 1.
+    pub weight: u16,
+    /// Its node, or [`NodeId::NONE`].
+    pub node: NodeId,
+    /// The name of its node. Not in the network stream.
+    pub node_name: Option<Box<str>>,
+    /// The zones whose clients should use it.
+    pub for_zones: Box<[String]>,
+    /// The nodes whose clients should use it.
+    pub for_nodes: Box<[String]>,
+    /// Its DNS label below the Service's name; never empty.
+    pub hostname: Option<Box<str>>,
+    /// The UID of its pod. Not in the network stream.
+    pub pod_uid: Option<Box<str>>,
+}
+
+/// An address of an endpoint.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Address {
+    /// An IP address.
+    Ip(IpAddr),
+    /// A domain name in an FQDN slice. In other slices, text that is not a valid address.
+    Name(Box<str>),
+}
+
+/// The conditions of an endpoint (KEP-1672).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Conditions {
+    /// Whether it should get new connections. Always true with `publishNotReadyAddresses`.
+    pub ready: bool,
+    /// Whether it can answer, even while it terminates.
+    pub serving: bool,
+    /// Whether its pod is being deleted.
+    pub terminating: bool,
 }
 
 impl Slice {
-    /// Addresses of its endpoints that are on this node.
-    pub(crate) fn local(&self) -> impl Iterator<Item = IpAddr> + '_ {
-        self.local.iter().copied()
+    /// A slice of the local cluster without ports and endpoints.
+    pub fn new(address_type: &str) -> Self {
+        let address_type = match address_type {
+            "IPv4" => Some(AddressType::Ipv4),
+            "IPv6" => Some(AddressType::Ipv6),
+            "FQDN" => Some(AddressType::Fqdn),
+            _ => None,
+        };
+        Self {
+            address_type,
+            ..Self::default()
+        }
     }
 
-    /// Addresses of all its endpoints.
-    pub(crate) fn addresses(&self) -> impl ExactSizeIterator<Item = IpAddr> + '_ {
-        self.endpoints.iter().map(|(_, address, _)| *address)
+    /// Decodes a slice of the local cluster. Invalid fields become [`Slice::problems`].
+    pub fn decode(object: &api::EndpointSlice) -> Self {
+        let meta = &object.metadata;
+        let labels = meta.labels.as_ref();
+        let label = |key| labels?.get(key);
+        let annotation = |key| meta.annotations.as_ref()?.get(key);
+
+        let mut slice = Self {
+            metadata: ObjectMeta {
+                namespace: meta.namespace.clone(),
+                name: meta.name.clone(),
+                uid: meta.uid.clone(),
+                resource_version: meta.resource_version.clone(),
+                ..ObjectMeta::default()
+            },
+            service: label(SERVICE_NAME).filter(|name| !name.is_empty()).cloned(),
+            skips_proxy: labels.is_some_and(is_for_another_proxy),
+            is_managed: label(MANAGED_BY).is_some_and(|manager| manager == CONTROLLER),
+            triggered_at: annotation(TRIGGER_TIME).and_then(|text| text.parse().ok()),
+            ..Self::new(&object.address_type)
+        };
+
+        let ports = object.ports.iter().flatten();
+        slice.set_ports(ports.map(|it| (it.name.as_deref(), it.protocol.as_deref(), it.port)));
+
+        let endpoints = object
+            .endpoints
+            .iter()
+            .flatten()
+            .filter_map(decode_endpoint);
+        let weights = annotation(WEIGHTS).map_or("", String::as_str);
+        slice.set_endpoints(endpoints.collect(), weights);
+        slice
     }
 
-    /// Compares the hints with the node's zone. Returns whether there are any.
-    pub(crate) fn set_zone(&mut self, zone: Option<&String>) -> bool {
-        for (at, zones) in &self.zones {
-            let is_hinted = zone.is_some_and(|zone| zones.contains(zone));
-            if let Some((.., place)) = self.endpoints.get_mut(*at) {
-                place.zone = Some(is_hinted);
+    /// Sets the ports, from the name, protocol and number of each.
+    pub fn set_ports<'a>(
+        &mut self,
+        ports: impl Iterator<Item = (Option<&'a str>, Option<&'a str>, Option<i32>)>,
+    ) {
+        self.ports.clear();
+        self.invalid_ports.clear();
+        for (index, (name, protocol, number)) in ports.enumerate() {
+            // The API allows a port without a number. kube-proxy ignores it, and so does Skep.
+            let (Some(protocol), Some(number)) = (Protocol::decode(protocol), number) else {
+                continue;
+            };
+            let parsed = u16::try_from(number).ok();
+            if parsed.is_none_or(|number| number == 0) {
+                self.invalid_ports.push((index, number));
+            }
+            self.ports.extend(parsed.map(|number| Port {
+                name: name.unwrap_or_default().to_owned(),
+                protocol,
+                number,
+            }));
+        }
+        self.ports.shrink_to_fit();
+    }
+
+    /// Sets the endpoints. `weights` is the value of the annotation [`WEIGHTS`], or empty.
+    pub fn set_endpoints(&mut self, mut endpoints: Vec<Endpoint>, weights: &str) {
+        match self.address_type {
+            None => endpoints.clear(),
+            // A domain name can look like an address, and must still not be served as one.
+            Some(AddressType::Fqdn) => endpoints.iter_mut().for_each(Endpoint::make_names),
+            Some(AddressType::Ipv4 | AddressType::Ipv6) => {}
+        }
+
+        let weights = parse_weights(weights);
+        for endpoint in &mut endpoints {
+            let listed = |ip| weights.as_ref().ok()?.get(&ip).copied();
+            endpoint.weight = endpoint.ip().and_then(listed).unwrap_or(WEIGHT_DEFAULT);
+        }
+
+        endpoints.shrink_to_fit();
+        self.endpoints = endpoints;
+        self.invalid_weights = weights.err().map(Box::new);
+    }
+
+    /// Its cluster and name, which identify it.
+    pub fn origin(&self) -> Origin {
+        Origin {
+            cluster: self.cluster,
+            slice: ObjectName::of(&self.metadata),
+        }
+    }
+
+    /// The namespace and name of its Service.
+    pub fn service_name(&self) -> Option<ObjectName> {
+        let namespace = self.metadata.namespace.as_deref().unwrap_or_default();
+        Some(ObjectName::new(namespace, self.service.as_ref()?))
+    }
+
+    /// `None` if the type is unknown.
+    pub fn address_type(&self) -> Option<AddressType> {
+        self.address_type
+    }
+
+    /// The ports that a client can connect to.
+    pub fn ports(&self) -> impl Iterator<Item = &Port> {
+        self.ports.iter().filter(|port| port.number != 0)
+    }
+
+    /// [`Slice::ports`], and those with the number 0, for which CoreDNS has SRV records too.
+    pub fn published_ports(&self) -> &[Port] {
+        &self.ports
+    }
+
+    /// The target port for the port of the Service with this name.
+    pub fn port(&self, name: &str) -> Option<u16> {
+        let port = self.ports().find(|port| port.name == name)?;
+        Some(port.number)
+    }
+
+    /// All endpoints. The network stream leaves out those that are neither ready nor serving.
+    pub fn endpoints(&self) -> &[Endpoint] {
+        &self.endpoints
+    }
+
+    /// The endpoints that are ready.
+    pub fn ready(&self) -> impl Iterator<Item = &Endpoint> {
+        self.endpoints.iter().filter(|it| it.conditions.ready)
+    }
+
+    /// Every IP address at the first port, ready or not. This is how the slice of the Service
+    /// `default/kubernetes` lists the API servers.
+    pub fn servers(&self) -> impl Iterator<Item = SocketAddr> {
+        let port = self.ports().next().map(|port| port.number);
+        let addresses = self.endpoints.iter().flat_map(Endpoint::ips);
+        addresses.filter_map(move |ip| Some(SocketAddr::new(ip, port?)))
+    }
+
+    /// The invalid fields that keep a service proxy from using an endpoint, a port or the weights.
+    pub fn problems(&self) -> Vec<Problem> {
+        if !matches!(
+            self.address_type,
+            Some(AddressType::Ipv4 | AddressType::Ipv6)
+        ) {
+            return Vec::new();
+        }
+
+        let name = || ObjectName::of(&self.metadata);
+        let mut problems = Vec::new();
+        for (index, endpoint) in self.endpoints.iter().enumerate() {
+            if let Address::Name(text) = &endpoint.address
+                && endpoint.conditions.state().is_some()
+            {
+                let field = format!("endpoints[{index}].addresses[0]");
+                problems.push(Problem::new(KIND, &name(), field, text));
             }
         }
-        !self.zones.is_empty()
+        for (index, number) in &self.invalid_ports {
+            let field = format!("ports[{index}].port");
+            problems.push(Problem::new(KIND, &name(), field, &number.to_string()));
+        }
+        if let Some(invalid) = &self.invalid_weights {
+            problems.push(Problem::annotation(KIND, &name(), invalid));
+        }
+        problems
     }
+}
 
-    /// Its backends for a port of the Service.
-    pub(crate) fn backends<'a>(
-        &'a self,
-        port: &'a Port,
-    ) -> impl Iterator<Item = (Backend, Locality)> + 'a {
-        self.numbers(port).flat_map(move |number| {
-            let own = self
-                .endpoints
-                .iter()
-                .filter(|(_, address, _)| address.is_ipv6() == port.name.v6);
-            own.map(move |&(state, address, place)| {
-                let weight = self
-                    .weights
-                    .get(&address)
-                    .copied()
-                    .unwrap_or(WEIGHT_DEFAULT);
-                (
-                    Backend {
-                        state,
-                        address,
-                        port: number,
-                        weight,
-                        tier: None,
-                    },
-                    place,
-                )
-            })
+impl ClusterId {
+    /// The cluster that this node or server belongs to.
+    pub const LOCAL: Self = Self(0);
+}
+
+impl Origin {
+    /// A slice of the local cluster.
+    pub fn local(namespace: &str, name: &str) -> Self {
+        Self {
+            cluster: ClusterId::LOCAL,
+            slice: ObjectName::new(namespace, name),
+        }
+    }
+}
+
+impl Endpoint {
+    /// An endpoint with only addresses, which is therefore ready. `None` if there are none.
+    pub fn new(mut addresses: impl Iterator<Item = Address>) -> Option<Self> {
+        Some(Self {
+            address: addresses.next()?,
+            other_addresses: addresses.collect(),
+            conditions: Conditions::new(None, None, None),
+            weight: WEIGHT_DEFAULT,
+            node: NodeId::NONE,
+            node_name: None,
+            for_zones: Box::default(),
+            for_nodes: Box::default(),
+            hostname: None,
+            pod_uid: None,
         })
     }
 
-    pub(crate) fn has_weights(&self) -> bool {
-        !self.weights.is_empty()
+    /// Its first address, if that is an IP address. kube-proxy uses only this one.
+    pub fn ip(&self) -> Option<IpAddr> {
+        self.address.ip()
     }
 
-    /// The number of [`Slice::backends`].
-    pub(crate) fn backends_len(&self, port: &Port) -> usize {
-        self.numbers(port).count() * self.endpoints_len(port)
+    /// All its IP addresses, as CoreDNS and ingress-nginx use them.
+    pub fn ips(&self) -> impl Iterator<Item = IpAddr> {
+        let all = std::iter::once(&self.address).chain(&self.other_addresses);
+        all.filter_map(Address::ip)
     }
 
-    fn endpoints_len(&self, port: &Port) -> usize {
-        if port.name.v6 {
-            self.v6_len
-        } else {
-            self.endpoints.len() - self.v6_len
-        }
-    }
-
-    /// The target ports for a port of the Service, which is matched by name.
-    fn numbers<'a>(&'a self, port: &'a Port) -> impl Iterator<Item = u16> + 'a {
-        let wanted = (&port.name.port, port.protocol);
-        let ports = if self.endpoints_len(port) == 0 {
-            &[]
-        } else {
-            self.ports.as_slice()
-        };
-        let first = ports.partition_point(|own| (&own.name, own.protocol) < wanted);
-        ports
-            .iter()
-            .skip(first)
-            .take_while(move |own| (&own.name, own.protocol) == wanted)
-            .map(|own| own.number)
-    }
-}
-
-/// The Service that a slice belongs to.
-pub(crate) fn service_of(slice: &EndpointSlice) -> Option<&str> {
-    let labels = slice.metadata.labels.as_ref()?;
-    if is_for_another_proxy(labels) {
-        return None;
-    }
-    labels
-        .get(SERVICE_NAME)
-        .map(String::as_str)
-        .filter(|name| !name.is_empty())
-}
-
-/// Decodes a slice for a node.
-pub(crate) fn decode_slice(
-    slice: &EndpointSlice,
-    name: &ObjectName,
-    node: &NodeIdentity,
-    problems: &mut Vec<Problem>,
-) -> Slice {
-    if !matches!(slice.address_type.as_str(), "IPv4" | "IPv6") {
-        return Slice::default();
-    }
-    let mut endpoints = Vec::with_capacity(slice.endpoints.as_ref().map_or(0, Vec::len));
-    let mut zones = Vec::new();
-    for (index, endpoint) in slice.endpoints.iter().flatten().enumerate() {
-        let Some(state) = state_of(endpoint) else {
-            continue;
-        };
-        // The addresses of an endpoint are equivalent, and only the first is used.
-        let Some(text) = endpoint.addresses.first() else {
-            continue;
-        };
-        match text.parse::<IpAddr>() {
-            Ok(address) => {
-                let hinted = endpoint
-                    .hints
-                    .iter()
-                    .flat_map(|hints| hints.for_zones.iter().flatten());
-                let hinted: Vec<String> = hinted.map(|zone| zone.name.clone()).collect();
-                zones.extend((!hinted.is_empty()).then_some((endpoints.len(), hinted)));
-                endpoints.push((state, address, Locality::of(endpoint, node)));
-            }
-            Err(_) => {
-                problems.push(Problem::new(
-                    "EndpointSlice",
-                    name,
-                    format!("endpoints[{index}].addresses[0]"),
-                    text,
-                ));
+    fn make_names(&mut self) {
+        for address in std::iter::once(&mut self.address).chain(&mut self.other_addresses) {
+            if let Address::Ip(ip) = address {
+                *address = Address::Name(ip.to_string().into());
             }
         }
     }
-    let mut ports = Vec::with_capacity(slice.ports.as_ref().map_or(0, Vec::len));
-    for (index, port) in slice.ports.iter().flatten().enumerate() {
-        let Some(number) = port.port else { continue };
-        let protocol = match port.protocol.as_deref() {
-            None | Some("TCP") => Protocol::Tcp,
-            Some("UDP") => Protocol::Udp,
-            Some("SCTP") => Protocol::Sctp,
-            Some(_) => continue,
-        };
-        let Some(number) = u16::try_from(number).ok().filter(|&number| number != 0) else {
-            problems.push(Problem::new(
-                "EndpointSlice",
-                name,
-                format!("ports[{index}].port"),
-                &number.to_string(),
-            ));
-            continue;
-        };
-        ports.push(SlicePort {
-            name: port.name.clone().unwrap_or_default(),
-            protocol,
-            number,
-        });
-    }
-    ports.sort_unstable();
-    ports.shrink_to_fit();
-    endpoints.shrink_to_fit();
-    let v6_len = endpoints
-        .iter()
-        .filter(|(_, address, _)| address.is_ipv6())
-        .count();
-    let here = endpoints.iter().filter(|(_, _, place)| place.is_local());
-    let local = here.map(|(_, address, _)| *address).collect();
-    let weights = slice
-        .metadata
-        .annotations
-        .as_ref()
-        .and_then(|all| all.get(WEIGHTS))
-        .and_then(|text| {
-            parse_weights(text)
-                .map_err(|invalid| {
-                    problems.push(Problem::annotation("EndpointSlice", name, &invalid))
-                })
-                .ok()
-        });
-    // Only endpoints count for the quota, so other addresses are not kept.
-    let weight =
-        |(_, address, _): &(_, IpAddr, _)| Some((*address, *weights.as_ref()?.get(address)?));
-    let weights = endpoints.iter().filter_map(weight).collect();
-    let mut slice = Slice {
-        local,
-        ports,
-        endpoints,
-        v6_len,
-        zones,
-        weights,
-    };
-    slice.set_zone(node.zone.as_ref());
-    slice
 }
 
-/// Missing conditions count as true for ready and serving, and as false for terminating.
-fn state_of(endpoint: &Endpoint) -> Option<BackendState> {
-    let conditions = endpoint.conditions.as_ref();
-    let condition =
-        |pick: fn(&k8s_openapi::api::discovery::v1::EndpointConditions) -> Option<bool>,
-         default| { conditions.and_then(pick).unwrap_or(default) };
-    if condition(|c| c.ready, true) {
-        Some(BackendState::Active)
-    } else if condition(|c| c.serving, true) && condition(|c| c.terminating, false) {
-        Some(BackendState::Terminating)
-    } else {
-        None
+impl Address {
+    /// Parses an item of an endpoint's `addresses`.
+    pub fn decode(text: &str) -> Self {
+        text.parse()
+            .map_or_else(|_| Self::Name(text.into()), Self::Ip)
+    }
+
+    /// `None` for a name.
+    pub fn ip(&self) -> Option<IpAddr> {
+        match self {
+            Self::Ip(ip) => Some(*ip),
+            Self::Name(_) => None,
+        }
+    }
+
+    /// `HOST:PORT`, as in a URL.
+    pub fn authority(&self, port: u16) -> String {
+        match self {
+            Self::Ip(ip) => SocketAddr::new(*ip, port).to_string(),
+            Self::Name(name) => format!("{name}:{port}"),
+        }
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ip(ip) => ip.fmt(f),
+            Self::Name(name) => name.fmt(f),
+        }
+    }
+}
+
+impl Conditions {
+    /// Applies the API's defaults: an endpoint is ready and serving, and is not terminating.
+    pub fn new(ready: Option<bool>, serving: Option<bool>, terminating: Option<bool>) -> Self {
+        Self {
+            ready: ready.unwrap_or(true),
+            serving: serving.unwrap_or(true),
+            terminating: terminating.unwrap_or(false),
+        }
+    }
+
+    /// Whether a proxy may send new connections to the endpoint: always, only if no endpoint is
+    /// active (KEP-1669), or with `None` never.
+    pub fn state(self) -> Option<BackendState> {
+        if self.ready {
+            Some(BackendState::Active)
+        } else if self.serving && self.terminating {
+            Some(BackendState::Terminating)
+        } else {
+            None
+        }
+    }
+}
+
+fn decode_endpoint(object: &api::Endpoint) -> Option<Endpoint> {
+    let addresses = object.addresses.iter().map(|text| Address::decode(text));
+    let conditions = object.conditions.clone().unwrap_or_default();
+    let hints = object.hints.clone().unwrap_or_default();
+    let node_name = object.node_name.as_deref();
+    let hostname = object.hostname.as_deref().filter(|name| !name.is_empty());
+    let pod_uid = object.target_ref.as_ref().and_then(|it| it.uid.as_deref());
+
+    Some(Endpoint {
+        conditions: Conditions::new(conditions.ready, conditions.serving, conditions.terminating),
+        node: node_name.map_or(NodeId::NONE, NodeId::of),
+        node_name: node_name.map(Into::into),
+        for_zones: hints
+            .for_zones
+            .into_iter()
+            .flatten()
+            .map(|it| it.name)
+            .collect(),
+        for_nodes: hints
+            .for_nodes
+            .into_iter()
+            .flatten()
+            .map(|it| it.name)
+            .collect(),
+        hostname: hostname.map(Into::into),
+        pod_uid: pod_uid.map(Into::into),
+        ..Endpoint::new(addresses)?
+    })
+}
+
+impl<'de> Deserialize<'de> for Slice {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        api::EndpointSlice::deserialize(deserializer).map(|object| Self::decode(&object))
+    }
+}
+
+impl k8s_openapi::Resource for Slice {
+    const API_VERSION: &str = "discovery.k8s.io/v1";
+    const GROUP: &str = "discovery.k8s.io";
+    const KIND: &str = KIND;
+    const VERSION: &str = "v1";
+    const URL_PATH_SEGMENT: &str = "endpointslices";
+    type Scope = k8s_openapi::NamespaceResourceScope;
+}
+
+impl k8s_openapi::Metadata for Slice {
+    type Ty = ObjectMeta;
+
+    fn metadata(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn metadata_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn slice(address_type: &str, endpoints: Value, ports: Value) -> Slice {
+        let object = json!({"addressType": address_type, "endpoints": endpoints, "ports": ports});
+        skep_codec::from_value(object).unwrap()
+    }
+
+    #[test]
+    fn absent_conditions_have_the_defaults_of_the_api() {
+        let active = Some(BackendState::Active);
+        let terminating = Some(BackendState::Terminating);
+        for (conditions, state) in [
+            (json!(null), active),
+            (json!({}), active),
+            (json!({"serving": false, "terminating": true}), active),
+            (json!({"ready": false}), None),
+            (json!({"ready": false, "serving": true}), None),
+            (json!({"ready": false, "terminating": true}), terminating),
+            (
+                json!({"ready": false, "serving": false, "terminating": true}),
+                None,
+            ),
+        ] {
+            let endpoints = json!([{"addresses": ["10.0.0.1"], "conditions": conditions}]);
+            let slice = slice("IPv4", endpoints, json!([]));
+            assert_eq!(
+                slice.endpoints()[0].conditions.state(),
+                state,
+                "{conditions}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_slices_of_an_ip_family_have_ip_addresses() {
+        for (address_type, endpoints, ips) in [("IPv4", 1, 2), ("FQDN", 1, 0), ("IPX", 0, 0)] {
+            let listed = json!([{"addresses": ["10.0.0.1", "x", "10.0.0.2"]}, {"addresses": []}]);
+            let slice = slice(address_type, listed, json!([{"port": 80}]));
+            assert_eq!(slice.endpoints().len(), endpoints, "{address_type}");
+            assert_eq!(slice.servers().count(), ips, "{address_type}");
+            assert_eq!(slice.problems(), []);
+        }
+    }
+
+    #[test]
+    fn invalid_addresses_and_ports_are_reported_and_the_rest_is_used() {
+        let endpoints = json!([{"addresses": ["10.0.0.01"]}, {"addresses": ["10.0.0.2"]}]);
+        let ports = json!([
+            {"name": "all"},
+            {"name": "zero", "port": 0},
+            {"name": "high", "port": 65_536},
+            {"name": "http", "port": 80},
+        ]);
+        let slice = slice("IPv4", endpoints, ports);
+
+        let fields = Vec::from_iter(slice.problems().into_iter().map(|problem| problem.field));
+        assert_eq!(
+            fields,
+            [
+                "endpoints[0].addresses[0]",
+                "ports[1].port",
+                "ports[2].port"
+            ]
+        );
+        assert!(slice.servers().eq(["10.0.0.2:80".parse().unwrap()]));
+        assert_eq!(slice.port("zero"), None);
+        assert_eq!(slice.published_ports().len(), 2);
     }
 }

@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use serde::Serialize;
 
 use crate::round_robin::cycle;
+use crate::slice::ClusterId;
 use crate::tiers::{BackendTier, Tiers};
 use crate::{Algorithm, Options, PortName, PortRange, WEIGHT_DEFAULT, maglev_size};
 
@@ -238,6 +239,9 @@ pub struct Backend {
     pub weight: u16,
     /// Its tier, if the Service has tiers.
     pub tier: Option<BackendTier>,
+    /// The cluster of its slice. With [`Backend::is_backup`], this is its origin.
+    #[serde(skip)]
+    pub cluster: ClusterId,
 }
 
 impl Backend {
@@ -249,6 +253,7 @@ impl Backend {
             port,
             weight: WEIGHT_DEFAULT,
             tier: None,
+            cluster: ClusterId::LOCAL,
         }
     }
 
@@ -299,13 +304,30 @@ impl Ejection {
     }
 }
 
-impl fmt::Display for Protocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
+impl Protocol {
+    /// Parses the field `protocol` of a port, whose default is TCP. `None` if it is unknown.
+    pub fn decode(field: Option<&str>) -> Option<Self> {
+        match field {
+            None | Some("TCP") => Some(Self::Tcp),
+            Some("UDP") => Some(Self::Udp),
+            Some("SCTP") => Some(Self::Sctp),
+            Some(_) => None,
+        }
+    }
+
+    /// Its name in the API.
+    pub const fn name(self) -> &'static str {
+        match self {
             Self::Tcp => "TCP",
             Self::Udp => "UDP",
             Self::Sctp => "SCTP",
-        })
+        }
+    }
+}
+
+impl fmt::Display for Protocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
     }
 }
 

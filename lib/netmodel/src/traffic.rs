@@ -2,9 +2,8 @@
 
 use std::net::IpAddr;
 
-use k8s_openapi::api::discovery::v1::Endpoint;
-
 use crate::NodeId;
+use crate::slice::Endpoint;
 use crate::spec::{Backend, BackendState};
 
 /// The node that the tables are for. Its name never changes.
@@ -48,9 +47,9 @@ pub(crate) struct Locality {
     /// Its node.
     pub(crate) id: NodeId,
     /// Whether its hints name this zone; `None` without hints for zones.
-    pub(crate) zone: Option<bool>,
+    pub(crate) zone_hint: Option<bool>,
     /// Whether its hints name this node; `None` without hints for nodes.
-    node: Option<bool>,
+    node_hint: Option<bool>,
 }
 
 impl Locality {
@@ -58,20 +57,14 @@ impl Locality {
         self.local
     }
 
-    /// Leaves out the zone, which can change.
-    pub(crate) fn of(endpoint: &Endpoint, node: &NodeIdentity) -> Self {
-        let hints = endpoint.hints.as_ref();
-        let nodes = hints
-            .and_then(|hints| hints.for_nodes.as_deref())
-            .filter(|nodes| !nodes.is_empty());
+    /// Compares an endpoint with this node's name and id. Leaves out the zone, which can change.
+    pub(crate) fn of(endpoint: &Endpoint, own_name: &String, own_id: NodeId) -> Self {
+        let hinted = &endpoint.for_nodes;
         Self {
-            local: endpoint.node_name.as_deref() == Some(&node.name),
-            id: endpoint
-                .node_name
-                .as_deref()
-                .map_or(NodeId::NONE, NodeId::of),
-            zone: None,
-            node: nodes.map(|nodes| nodes.iter().any(|one| one.name == node.name)),
+            local: endpoint.node == own_id,
+            id: endpoint.node,
+            zone_hint: None,
+            node_hint: (!hinted.is_empty()).then(|| hinted.contains(own_name)),
         }
     }
 }
@@ -95,7 +88,7 @@ impl Hints {
             if backend.state == BackendState::Active {
                 all.active += 1;
                 all.remote += usize::from(!place.local);
-                for (level, hint) in [place.node, place.zone].into_iter().enumerate() {
+                for (level, hint) in [place.node_hint, place.zone_hint].into_iter().enumerate() {
                     all.missing[level] += usize::from(hint.is_none());
                     all.matching[level] += usize::from(hint == Some(true));
                 }
@@ -136,7 +129,7 @@ impl Hints {
         match (policy, self.level()) {
             (Policy::Local, _) => place.local,
             (_, Some(level)) if backend.state == BackendState::Active => {
-                [place.node, place.zone][level] == Some(true)
+                [place.node_hint, place.zone_hint][level] == Some(true)
             }
             _ => true,
         }

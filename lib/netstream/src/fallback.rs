@@ -21,6 +21,7 @@ use serde::de::DeserializeOwned;
 use skep_netmodel::{ClusterNetworkPolicy, ObjectName};
 
 use crate::entry::Key;
+use crate::object::slice::slice_entry;
 use crate::object::{Streamed, namespace_value, peer_addresses, set_pod_ranges};
 use crate::replica::Replica;
 use crate::v1::{Entry, Kind};
@@ -81,7 +82,7 @@ pub(crate) async fn watch(
         }),
         objects(client, |it| Object::Node(Box::new(it))),
         objects(client, |it: Service| Object::Other(it.entry())),
-        objects(client, |it: EndpointSlice| Object::Other(it.entry())),
+        objects(client, |it: EndpointSlice| Object::Other(slice_entry(&it))),
         objects(client, |it: Pod| Object::Other(it.entry())),
         objects(client, |it: NetworkPolicy| Object::Other(it.entry())),
     ]);

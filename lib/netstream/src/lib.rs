@@ -11,6 +11,7 @@
 //! * a revision is acknowledged only after every [`Reader`] has marked it, or was not affected;
 //! * no reader blocks the stream or another reader. A slow one sees only the last version of an
 //!   entry;
+//! * a changed slice is decoded once, for all readers (ADR 369);
 //! * a replica whose digest differs from the server's is loaded again.
 //!
 //! Tasks: none; the caller runs [`Client::run`]. Channels: `watch` channels hold the revisions to
@@ -35,6 +36,7 @@ pub use backlog::{Backlog, pause_after};
 pub use client::{Client, Diverged, Sink, Transport, WAIT_MAX, WAKES_MAX, Waited};
 pub use entry::{Key, hash};
 pub use fallback::follow_watches;
+pub use object::slice::{decode_slice, slice_entry};
 pub use object::{
     PEER_ADDRESSES_MAX, Streamed, host_ports, namespace_value, peer_addresses, set_pod_ranges,
 };

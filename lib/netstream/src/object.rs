@@ -6,6 +6,8 @@
 //! and the rules of policies are never cut, which could allow more. The size of an object bounds
 //! them, and nodes count them before use.
 
+pub(crate) mod slice;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -16,9 +18,7 @@ use k8s_openapi::api::core::v1::{
     NodeAddress, NodeCondition, NodeSpec, NodeStatus, Pod, PodIP, PodSpec, PodStatus, Service,
     ServicePort, ServiceSpec, ServiceStatus,
 };
-use k8s_openapi::api::discovery::v1::{
-    Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
-};
+
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::{Resource, ResourceExt as _};
@@ -26,17 +26,15 @@ use prost::Message as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skep_netmodel::{
-    AUDIT, ClusterNetworkPolicy, HAS_POLICIES, NodeId, ON_OTHER_NODE, ObjectName, WEIGHTS,
-    WIREGUARD_KEYS, WIREGUARD_POD_RANGES, WIREGUARD_ROTATE,
+    AUDIT, ClusterNetworkPolicy, HAS_POLICIES, ON_OTHER_NODE, ObjectName, WIREGUARD_KEYS,
+    WIREGUARD_POD_RANGES, WIREGUARD_ROTATE,
 };
 
 use crate::entry::{Key, hash};
 use crate::v1::{self, Entry, Kind};
 
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const HEADLESS: &str = "service.kubernetes.io/headless";
 const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
-const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 /// The prefix of the annotations of a Service that nodes read.
 const SERVICE_ANNOTATIONS: &str = "service.skep.io/";
 const INTERNAL_IP: &str = "InternalIP";
@@ -51,11 +49,8 @@ const LIST_LEN_MAX: usize = 32;
 /// no node can make a policy exceed its limits.
 #[doc(alias = "limit")]
 pub const PEER_ADDRESSES_MAX: usize = 16;
-/// The bytes of an EndpointSlice's annotation with weights. Nodes do not get a longer one.
-#[doc(alias = "limit")]
-const WEIGHTS_LEN_MAX: usize = 64 << 10;
 
-/// A kind of object in the stream.
+/// A kind of object that nodes read as its API type. For slices, see [`crate::slice_entry`].
 pub trait Streamed: Resource<DynamicType = ()> + Default + Send + Sync + 'static {
     /// The kind of its entries.
     const STREAM_KIND: Kind;
@@ -69,24 +64,7 @@ pub trait Streamed: Resource<DynamicType = ()> + Default + Send + Sync + 'static
 
     /// The object's entry, with its resource version as revision.
     fn entry(&self) -> Entry {
-        let key = Key::new(
-            Self::STREAM_KIND,
-            ObjectName::new(self.namespace().unwrap_or_default(), self.name_any()),
-        );
-        let revision = self
-            .meta()
-            .resource_version
-            .as_deref()
-            .and_then(|text| text.parse().ok())
-            .unwrap_or(0);
-        let time = self
-            .annotations()
-            .get(TRIGGER_TIME)
-            .and_then(|text| text.parse::<jiff::Timestamp>().ok());
-        Entry {
-            trigger_time_us: time.map_or(0, |time| time.as_microsecond()),
-            ..key.entry(self.value(), revision)
-        }
+        entry_of(Self::STREAM_KIND, self.meta(), self.value())
     }
 
     /// The object of an entry. For a deletion, it has only a name. Its UID is made of its key.
@@ -95,19 +73,22 @@ pub trait Streamed: Resource<DynamicType = ()> + Default + Send + Sync + 'static
             .value
             .as_ref()
             .map_or_else(|| Some(Self::default()), |it| Self::from_value(it, node))?;
-        let meta = object.meta_mut();
-        meta.uid = Some(format!("{}/{}/{}", entry.kind, entry.namespace, entry.name));
-        (meta.namespace, meta.name) = (filled(entry.namespace.clone()), Some(entry.name.clone()));
-        meta.resource_version = Some(entry.revision.to_string());
-        if let Ok(time) = jiff::Timestamp::from_microsecond(entry.trigger_time_us)
-            && entry.trigger_time_us != 0
-        {
-            object
-                .annotations_mut()
-                .insert(TRIGGER_TIME.to_owned(), time.to_string());
-        }
+        restore_identity(object.meta_mut(), entry);
         Some(object)
     }
+}
+
+fn entry_of(kind: Kind, meta: &ObjectMeta, value: Option<Bytes>) -> Entry {
+    let version = meta.resource_version.as_deref();
+    let revision = version.and_then(|text| text.parse().ok()).unwrap_or(0);
+    Key::new(kind, ObjectName::of(meta)).entry(value, revision)
+}
+
+fn restore_identity(meta: &mut ObjectMeta, entry: &Entry) {
+    meta.uid = Some(format!("{}/{}/{}", entry.kind, entry.namespace, entry.name));
+    meta.namespace = filled(entry.namespace.clone());
+    meta.name = Some(entry.name.clone());
+    meta.resource_version = Some(entry.revision.to_string());
 }
 
 /// The value of a Namespace's entry.
@@ -383,175 +364,6 @@ fn without_unused(spec: ServiceSpec) -> ServiceSpec {
         ip_families: None,
         ip_family_policy: None,
         ..spec
-    }
-}
-
-impl Streamed for EndpointSlice {
-    const STREAM_KIND: Kind = Kind::Slice;
-
-    fn value(&self) -> Option<Bytes> {
-        let labels = self.labels();
-        let ports = self.ports.iter().flatten();
-        let slice = v1::Slice {
-            service: labels
-                .get(SERVICE_NAME)
-                .filter(|name| !name.is_empty())?
-                .clone(),
-            is_headless: labels.contains_key(HEADLESS) || labels.contains_key(PROXY_NAME),
-            address_type: if self.address_type == "IPv4" {
-                String::new()
-            } else {
-                self.address_type.clone()
-            },
-            ports: ports
-                .filter_map(|one| Some(port(one.name.as_ref(), one.protocol.as_ref(), one.port?)))
-                .collect(),
-            endpoints: self
-                .endpoints
-                .iter()
-                .flatten()
-                .filter_map(encode_endpoint)
-                .collect(),
-            weights: self
-                .annotations()
-                .get(WEIGHTS)
-                .filter(|it| it.len() <= WEIGHTS_LEN_MAX)
-                .cloned()
-                .unwrap_or_default(),
-        };
-        Some(slice.encode_to_vec().into())
-    }
-
-    fn from_value(value: &[u8], node: &str) -> Option<Self> {
-        let v1::Slice {
-            service,
-            is_headless,
-            address_type,
-            ports,
-            endpoints,
-            weights,
-        } = v1::Slice::decode(value).ok()?;
-        let annotations = filled(weights).map(|weights| [(WEIGHTS.to_owned(), weights)].into());
-        let headless = is_headless.then(|| (HEADLESS.to_owned(), String::new()));
-        let labels = Some(
-            [(SERVICE_NAME.to_owned(), service)]
-                .into_iter()
-                .chain(headless)
-                .collect(),
-        );
-        let port = |v1::Port {
-                        name,
-                        protocol,
-                        number,
-                        ..
-                    }| EndpointPort {
-            name: Some(name),
-            protocol: filled(protocol),
-            port: Some(number),
-            app_protocol: None,
-        };
-        let own = hash(node);
-        Some(Self {
-            metadata: ObjectMeta {
-                labels,
-                annotations,
-                ..ObjectMeta::default()
-            },
-            address_type: filled(address_type).unwrap_or_else(|| "IPv4".to_owned()),
-            ports: Some(ports.into_iter().map(port).collect()),
-            endpoints: Some(
-                endpoints
-                    .into_iter()
-                    .map(|endpoint| decode_endpoint(endpoint, node, own))
-                    .collect(),
-            ),
-        })
-    }
-}
-
-/// `None` for an endpoint that gets no traffic, so that adding one changes no entry.
-fn encode_endpoint(endpoint: &Endpoint) -> Option<v1::Endpoint> {
-    let EndpointConditions {
-        ready,
-        serving,
-        terminating,
-    } = endpoint.conditions.clone().unwrap_or_default();
-    if ready == Some(false) && serving == Some(false) {
-        return None;
-    }
-    let ip = match endpoint
-        .addresses
-        .first()
-        .and_then(|text| text.parse().ok())
-    {
-        Some(IpAddr::V4(ip)) => Bytes::copy_from_slice(&ip.octets()),
-        Some(IpAddr::V6(ip)) => Bytes::copy_from_slice(&ip.octets()),
-        None => Bytes::new(),
-    };
-    let EndpointHints {
-        for_nodes,
-        for_zones,
-    } = endpoint.hints.clone().unwrap_or_default();
-    Some(v1::Endpoint {
-        addresses: endpoint
-            .addresses
-            .iter()
-            .skip(usize::from(!ip.is_empty()))
-            .map(cut)
-            .collect(),
-        ip,
-        // Readers take an absent `ready` as true, and then ignore `serving`.
-        ready: ready.filter(|ready| !ready),
-        serving: serving.filter(|_| ready == Some(false)),
-        terminating: terminating == Some(true),
-        node: endpoint.node_name.as_ref().map_or(0, hash),
-        hostname: endpoint.hostname.as_ref().map(cut).unwrap_or_default(),
-        for_zones: short(for_zones.into_iter().flatten().map(|zone| zone.name)),
-        for_nodes: short(for_nodes.into_iter().flatten().map(|node| node.name)),
-    })
-}
-
-/// `own` is the hash of `node`.
-fn decode_endpoint(endpoint: v1::Endpoint, node: &str, own: u64) -> Endpoint {
-    let ip = endpoint.address().map(|ip| ip.to_string());
-    let v1::Endpoint {
-        addresses,
-        ready,
-        serving,
-        terminating,
-        hostname,
-        for_zones,
-        for_nodes,
-        ..
-    } = endpoint;
-    let hints = (!for_zones.is_empty() || !for_nodes.is_empty()).then(|| EndpointHints {
-        for_zones: Some(for_zones.into_iter().map(|name| ForZone { name }).collect()),
-        for_nodes: Some(for_nodes.into_iter().map(|name| ForNode { name }).collect()),
-    });
-    Endpoint {
-        addresses: ip.into_iter().chain(addresses).collect(),
-        conditions: Some(EndpointConditions {
-            ready,
-            serving,
-            terminating: Some(terminating),
-        }),
-        node_name: match endpoint.node {
-            0 => None,
-            id if id == own => Some(node.to_owned()),
-            id => Some(NodeId::from_hash(id).to_string()),
-        },
-        hostname: filled(hostname),
-        hints,
-        ..Endpoint::default()
-    }
-}
-
-impl v1::Endpoint {
-    /// The first address, if it is an IP address.
-    pub fn address(&self) -> Option<IpAddr> {
-        let v4 = <[u8; 4]>::try_from(&*self.ip).map(IpAddr::from);
-        v4.or_else(|_| <[u8; 16]>::try_from(&*self.ip).map(IpAddr::from))
-            .ok()
     }
 }
 

@@ -2,18 +2,19 @@
 
 use std::sync::Arc;
 
+use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
-use futures::{StreamExt as _, future};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::runtime::watcher::Event;
 use prost::Message as _;
 use skep_informer::Events;
 use skep_netmodel::ClusterNetworkPolicy;
+use skep_netmodel::slice::Slice;
 
 use crate::object::Streamed;
-use crate::replica::{Batch, Replica};
+use crate::object::slice::decode_slice;
+use crate::replica::{Batch, Replica, SharedSlice};
 use crate::v1::{Entry, Kind, Partial};
 use crate::{BEHIND_NAMESPACES_MAX, hash};
 
@@ -26,7 +27,7 @@ pub enum Item {
     /// An event of a Service.
     Service(Event<Arc<Service>>),
     /// An event of an EndpointSlice.
-    Slice(Event<Arc<EndpointSlice>>),
+    Slice(Event<Arc<Slice>>),
     /// An event of a Pod.
     Pod(Event<Arc<Pod>>),
     /// An event of a NetworkPolicy.
@@ -35,6 +36,15 @@ pub enum Item {
     ClusterPolicy(Event<Arc<ClusterNetworkPolicy>>),
     /// The events so far are a consistent state.
     End(Mark),
+}
+
+/// Decodes an entry for the node with a name. `None` if it is malformed.
+type Read<K> = fn(&Undecoded, &str) -> Option<Arc<K>>;
+
+/// An entry whose value is not decoded yet.
+struct Undecoded {
+    entry: Entry,
+    slice: Option<SharedSlice>,
 }
 
 /// The end of an update for one reader.
@@ -90,13 +100,20 @@ impl Replica {
     /// The events of one kind, beginning with a list. Acknowledgements do not wait for them. The
     /// stream never ends.
     pub fn events<K: Streamed>(&self) -> Events<K> {
-        let replica = self.clone();
-        let batches = self.register(vec![K::STREAM_KIND], false).batches();
-        let events = move |(_, batch): (Reader, Batch)| {
-            let replica = replica.clone();
-            let events = steps(batch, vec![K::STREAM_KIND]);
-            stream::iter(events)
-                .filter_map(move |(_, event)| future::ready(decode(event, replica.node())))
+        self.unmarked(K::STREAM_KIND, object)
+    }
+
+    /// Like [`Replica::events`], for EndpointSlices.
+    pub fn slices(&self) -> Events<Slice> {
+        self.unmarked(Kind::Slice, slice)
+    }
+
+    fn unmarked<K: Send + Sync + 'static>(&self, kind: Kind, read: Read<K>) -> Events<K> {
+        let batches = self.register(vec![kind], false).batches();
+        let events = move |(reader, batch): (Reader, Batch)| {
+            let replica = reader.0.replica.clone();
+            let events = steps(batch, vec![kind]);
+            stream::iter(events.filter_map(move |(_, event)| decode(event, replica.node(), read)))
         };
         batches.flat_map(events).boxed()
     }
@@ -152,7 +169,7 @@ impl Reader {
 
 /// The events of a batch, with their kinds. Entries are decoded on demand, because all objects of a
 /// list would dominate the daemon's memory.
-fn steps(batch: Batch, kinds: Vec<Kind>) -> impl Iterator<Item = (i32, Event<Entry>)> + Send {
+fn steps(batch: Batch, kinds: Vec<Kind>) -> impl Iterator<Item = (i32, Event<Undecoded>)> + Send {
     let Batch {
         is_list,
         mut applied,
@@ -161,7 +178,7 @@ fn steps(batch: Batch, kinds: Vec<Kind>) -> impl Iterator<Item = (i32, Event<Ent
         ..
     } = batch;
     // In a list, Services come after their slices, so that each is computed only once.
-    applied.sort_by_key(|(kind, _)| is_list && *kind == i32::from(Kind::Service));
+    applied.sort_by_key(|it| is_list && it.kind == i32::from(Kind::Service));
     let listed: Vec<i32> = kinds
         .into_iter()
         .filter(|_| is_list)
@@ -172,12 +189,20 @@ fn steps(batch: Batch, kinds: Vec<Kind>) -> impl Iterator<Item = (i32, Event<Ent
     } else {
         Event::Apply
     };
-    let applied = applied
-        .into_iter()
-        .filter_map(move |(kind, entry)| Some((kind, apply(Entry::decode(entry).ok()?))));
-    let deleted = deleted
-        .into_iter()
-        .map(move |key| (key.kind, Event::Delete(key.entry(None, revision))));
+    let applied = applied.into_iter().filter_map(move |it| {
+        let entry = Entry::decode(it.encoded).ok()?;
+        Some((
+            it.kind,
+            apply(Undecoded {
+                entry,
+                slice: it.slice,
+            }),
+        ))
+    });
+    let deleted = deleted.into_iter().map(move |key| {
+        let entry = key.entry(None, revision);
+        (key.kind, Event::Delete(Undecoded { entry, slice: None }))
+    });
     let begun = listed.clone().into_iter().map(|kind| (kind, Event::Init));
     begun
         .chain(applied)
@@ -185,35 +210,44 @@ fn steps(batch: Batch, kinds: Vec<Kind>) -> impl Iterator<Item = (i32, Event<Ent
         .chain(listed.into_iter().map(|kind| (kind, Event::InitDone)))
 }
 
-fn item(kind: i32, event: Event<Entry>, node: &str) -> Option<Item> {
+fn item(kind: i32, event: Event<Undecoded>, node: &str) -> Option<Item> {
     match Kind::try_from(kind).ok()? {
         Kind::Unspecified => None,
-        Kind::Namespace => decode(event, node).map(Item::Namespace),
-        Kind::Node => decode(event, node).map(Item::Node),
-        Kind::Service => decode(event, node).map(Item::Service),
-        Kind::Slice => decode(event, node).map(Item::Slice),
-        Kind::Pod => decode(event, node).map(Item::Pod),
-        Kind::Policy => decode(event, node).map(Item::Policy),
-        Kind::ClusterPolicy => decode(event, node).map(Item::ClusterPolicy),
+        Kind::Namespace => decode(event, node, object).map(Item::Namespace),
+        Kind::Node => decode(event, node, object).map(Item::Node),
+        Kind::Service => decode(event, node, object).map(Item::Service),
+        Kind::Slice => decode(event, node, slice).map(Item::Slice),
+        Kind::Pod => decode(event, node, object).map(Item::Pod),
+        Kind::Policy => decode(event, node, object).map(Item::Policy),
+        Kind::ClusterPolicy => decode(event, node, object).map(Item::ClusterPolicy),
     }
 }
 
-fn decode<K: Streamed>(event: Event<Entry>, node: &str) -> Option<Event<Arc<K>>> {
-    let object = |entry: Entry| {
-        let object = K::from_entry(&entry, node);
+fn object<K: Streamed>(undecoded: &Undecoded, node: &str) -> Option<Arc<K>> {
+    K::from_entry(&undecoded.entry, node).map(Arc::new)
+}
+
+fn slice(undecoded: &Undecoded, _node: &str) -> Option<Arc<Slice>> {
+    let decode = || decode_slice(&undecoded.entry).map(Arc::new);
+    match &undecoded.slice {
+        Some(shared) => shared.get_or_init(decode).clone(),
+        None => decode(),
+    }
+}
+
+fn decode<K>(event: Event<Undecoded>, node: &str, read: Read<K>) -> Option<Event<Arc<K>>> {
+    let object = |undecoded: Undecoded| {
+        let object = read(&undecoded, node);
         if object.is_none() {
-            let kind = K::kind(&());
-            let Entry {
-                namespace, name, ..
-            } = entry;
+            let entry = undecoded.entry;
             tracing::error!(
-                %kind,
-                namespace,
-                name,
+                kind = ?entry.kind(),
+                namespace = entry.namespace,
+                name = entry.name,
                 "failed to decode an entry of the network stream; ignoring it"
             );
         }
-        object.map(Arc::new)
+        object
     };
     match event {
         Event::Apply(entry) => object(entry).map(Event::Apply),

@@ -1,12 +1,13 @@
 //! A node's copy of its entries, and the changes that each reader has yet to see.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::Arc;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use skep_netmodel::ObjectName;
+use skep_netmodel::slice::Slice;
 use tokio::sync::{Notify, watch};
 
 use crate::client::{Diverged, Sink};
@@ -47,11 +48,23 @@ struct StoredEntry {
     encoded: Bytes,
 }
 
+/// A changed slice, which the first reader decodes for all. Only the readers that have yet to see
+/// the change hold it, so the replica itself keeps no decoded object.
+pub(crate) type SharedSlice = Arc<OnceLock<Option<Arc<Slice>>>>;
+
+/// An entry in a batch.
+pub(crate) struct Applied {
+    pub(crate) kind: i32,
+    pub(crate) encoded: Bytes,
+    /// `None` for other kinds, and in a list.
+    pub(crate) slice: Option<SharedSlice>,
+}
+
 /// The position of a reader.
 pub(crate) struct Cursor {
     kinds: Vec<Kind>,
     /// The keys that have changed. `None` if the reader needs a list.
-    pub(crate) pending: Option<BTreeSet<Key>>,
+    pub(crate) pending: Option<BTreeMap<Key, Option<SharedSlice>>>,
     /// Whether acknowledgements wait for this reader.
     marks: bool,
     /// The number of batches that the reader has taken, and the number of the last marked one.
@@ -68,8 +81,8 @@ pub(crate) struct Cursor {
 pub(crate) struct Batch {
     /// Whether it has all entries of the reader's kinds.
     pub(crate) is_list: bool,
-    /// Encoded entries with their kinds, sorted by key.
-    pub(crate) applied: Vec<(i32, Bytes)>,
+    /// Sorted by key.
+    pub(crate) applied: Vec<Applied>,
     /// In reverse order, so that policies go before their peers.
     pub(crate) deleted: Vec<Key>,
     pub(crate) number: u64,
@@ -78,7 +91,7 @@ pub(crate) struct Batch {
 
 impl Cursor {
     fn is_settled(&self) -> bool {
-        self.pending.as_ref().is_some_and(BTreeSet::is_empty) && self.done == self.taken
+        self.pending.as_ref().is_some_and(BTreeMap::is_empty) && self.done == self.taken
     }
 
     /// The latest revision that the reader has partly written. `revision` is the replica's.
@@ -86,7 +99,7 @@ impl Cursor {
         match self.partial.clone() {
             Some((number, partial))
                 if number == self.taken
-                    && self.pending.as_ref().is_some_and(BTreeSet::is_empty) =>
+                    && self.pending.as_ref().is_some_and(BTreeMap::is_empty) =>
             {
                 Partial {
                     revision,
@@ -290,6 +303,8 @@ impl State {
     fn apply(&mut self, changes: Changes, revision: u64) {
         self.digest = self.digest_after(&changes);
         let before = self.revision.replace(revision).unwrap_or(0);
+        let share = |key: &Key| (key.kind == i32::from(Kind::Slice)).then(SharedSlice::default);
+        let changed = Vec::from_iter(changes.keys().map(|key| (key, share(key))));
         for cursor in self.cursors.values_mut() {
             if revision < before {
                 // The store was restored. Marks from before say nothing about the new revisions.
@@ -300,9 +315,13 @@ impl State {
             } else if let Some((number, _)) = cursor.partial {
                 cursor.partial = Some((number, cursor.partial(before)));
             }
-            let wanted: Vec<&Key> = changes.keys().filter(|key| cursor.wants(key)).collect();
+            let wanted = Vec::from_iter(changed.iter().filter(|(key, _)| cursor.wants(key)));
             if let Some(pending) = &mut cursor.pending {
-                pending.extend(wanted.into_iter().cloned());
+                pending.extend(
+                    wanted
+                        .into_iter()
+                        .map(|(key, slice)| ((*key).clone(), slice.clone())),
+                );
             }
             cursor
                 .pending
@@ -344,35 +363,31 @@ impl State {
     pub(crate) fn take(&mut self, id: u64) -> Option<Batch> {
         let revision = self.revision?;
         let cursor = self.cursors.get_mut(&id)?;
-        let pending = cursor.pending.replace(BTreeSet::new());
-        let encoded = |(key, it): (&Key, &StoredEntry)| (key.kind, it.encoded.clone());
-        let (is_list, applied, deleted) = match pending {
-            None => (
-                true,
-                self.entries
-                    .iter()
-                    .filter(|(key, _)| cursor.wants(key))
-                    .map(encoded)
-                    .collect(),
-                Vec::new(),
-            ),
-            Some(keys) if keys.is_empty() => return None,
-            Some(keys) => {
-                let applied = keys
-                    .iter()
-                    .filter_map(|key| self.entries.get_key_value(key))
-                    .map(encoded)
-                    .collect();
-                (
-                    false,
-                    applied,
-                    keys.into_iter()
-                        .rev()
-                        .filter(|key| !self.entries.contains_key(key))
-                        .collect(),
-                )
-            }
+        let pending = cursor.pending.replace(BTreeMap::new());
+        if pending.as_ref().is_some_and(BTreeMap::is_empty) {
+            return None;
+        }
+
+        let is_list = pending.is_none();
+        let mut applied = Vec::new();
+        let mut deleted = Vec::new();
+        let of = |key: &Key, entry: &StoredEntry, slice| Applied {
+            kind: key.kind,
+            encoded: entry.encoded.clone(),
+            slice,
         };
+        if is_list {
+            let wanted = self.entries.iter().filter(|(key, _)| cursor.wants(key));
+            applied.extend(wanted.map(|(key, entry)| of(key, entry, None)));
+        }
+        for (key, slice) in pending.into_iter().flatten() {
+            match self.entries.get(&key) {
+                Some(entry) => applied.push(of(&key, entry, slice)),
+                None => deleted.push(key),
+            }
+        }
+        deleted.reverse();
+
         cursor.taken += 1;
         Some(Batch {
             is_list,

@@ -6,14 +6,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::{EndpointConditions, EndpointSlice};
-use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
-use parking_lot::Mutex;
 use skep_fair::Turn;
-use skep_informer::{Index, Informer};
 use skep_netmodel::sleep::Sleep;
-use skep_netmodel::{Backups, ObjectName, Quota};
+use skep_netmodel::slice::{Endpoint, Origin, Slice};
+use skep_netmodel::{BackendState, Backups, ObjectName, Protocol, Quota};
 use skep_netstream::Backlog;
 use skep_proxy::{Input, Ports};
 
@@ -26,14 +23,16 @@ pub(crate) const SERVICE_ENDPOINTS_MAX: usize = 1 << 16;
 #[doc(alias = "limit")]
 const NAMESPACE_ENDPOINTS_MAX: u64 = 1 << 19;
 const REFUSED_PORT_ENDPOINTS: usize = 8;
+/// How many endpoints are read for each one that the proxy gets, since some may not be ready.
+const READ_PER_SENT: usize = 16;
 
 /// The Services that the parts of one process use, and those that it has yet to get.
 pub(crate) struct Backends {
     /// The number of parts that use each port of a Service.
-    users: HashMap<String, BTreeMap<String, usize>>,
+    users: HashMap<ObjectName, BTreeMap<String, usize>>,
     quota: Quota,
     pub(crate) backlog: Backlog,
-    queued: HashSet<String>,
+    queued: HashSet<ObjectName>,
     /// Whether the backlog may have a Service whose namespace does not pause.
     pub(crate) has_work: bool,
 }
@@ -47,241 +46,230 @@ pub(crate) struct Update {
     pub(crate) problem: Option<String>,
 }
 
-/// The EndpointSlices of all Services, by `namespace/name`.
+/// The slices of all Services. The state is consistent only at the end of an update of the stream.
+#[derive(Default)]
 pub(crate) struct Endpoints {
-    informer: Informer<EndpointSlice>,
-    slices: Index<EndpointSlice>,
-    changed: Arc<Mutex<BTreeSet<String>>>,
-    /// The slices that a running list has not had yet.
-    unlisted: HashSet<(String, String)>,
+    /// By Service; never empty.
+    slices: HashMap<ObjectName, Vec<Arc<Slice>>>,
+    by_origin: HashMap<Origin, Arc<Slice>>,
+    changed: BTreeSet<ObjectName>,
     backups: Backups,
-    /// The Services that scale to zero, with their wake timeouts. The proxy connects to their
-    /// cluster IPs, where connections wait and count like those of any client (ADR 354).
-    frontends: HashMap<String, (Frontends, u32)>,
+    /// The Services that scale to zero. The proxy connects to their cluster IPs, where connections
+    /// wait and count like those of any client (ADR 354).
+    frontends: HashMap<ObjectName, Frontends>,
 }
 
-/// By the name of the port.
-type Frontends = Vec<(String, SocketAddr)>;
+/// The cluster IP of a Service that scales to zero.
+#[derive(PartialEq)]
+struct Frontends {
+    /// By the name of the port.
+    ports: Vec<(String, SocketAddr)>,
+    wake_timeout_s: u32,
+}
+
+/// The slices that have a port of a Service.
+#[derive(Default)]
+struct PortSlices<'a> {
+    /// Each with its target port.
+    slices: Vec<(&'a Slice, u16)>,
+    /// The number of their addresses.
+    len: usize,
+}
 
 impl Endpoints {
-    pub(crate) fn new() -> Self {
-        let informer = Informer::new();
-        let changed = Arc::<Mutex<BTreeSet<String>>>::default();
-        let shared = Arc::clone(&changed);
-        informer.on_change(move |change| {
-            let services = change.each().flat_map(|slice| service(slice));
-            shared.lock().extend(services);
-        });
-        Self {
-            slices: informer.index("service", service),
-            informer,
-            changed,
-            unlisted: HashSet::new(),
-            backups: Backups::default(),
-            frontends: HashMap::new(),
-        }
-    }
-
-    pub(crate) fn observe(&mut self, event: Event<Arc<EndpointSlice>>) {
-        let Self {
-            informer: slices,
-            unlisted,
-            ..
-        } = self;
+    pub(crate) fn observe(&mut self, event: Event<Arc<Slice>>) {
         match event {
-            Event::Init => *unlisted = slices.names().into_iter().collect(),
+            Event::Init => {
+                self.by_origin.clear();
+                self.changed
+                    .extend(std::mem::take(&mut self.slices).into_keys());
+            }
             Event::Apply(slice) | Event::InitApply(slice) => {
-                // After a restore of the store, the cache would keep its newer version.
-                if unlisted.remove(&(slice.namespace().unwrap_or_default(), slice.name_any())) {
-                    slices.forget(&slice);
-                }
-                slices.record(Arc::unwrap_or_clone(slice));
+                // The slice may have belonged to another Service.
+                self.remove_slice(&slice.origin());
+                self.add_slice(slice);
             }
-            Event::Delete(slice) => slices.forget(&slice),
-            Event::InitDone => {
-                let gone = std::mem::take(unlisted).into_iter();
-                gone.filter_map(|(namespace, name)| slices.get(&namespace, &name))
-                    .for_each(|it| slices.forget(&it));
-            }
+            Event::Delete(slice) => self.remove_slice(&slice.origin()),
+            Event::InitDone => {}
         }
     }
 
-    /// The result is consistent only at the end of an update.
     pub(crate) fn observe_service(&mut self, event: &Event<Arc<Service>>) {
-        self.observe_backup(event);
-        let mut changed = self.changed.lock();
-        let (service, new) = match event {
-            Event::Init => return changed.extend(std::mem::take(&mut self.frontends).into_keys()),
-            Event::Apply(service) | Event::InitApply(service) => (service, frontends(service)),
-            Event::Delete(service) => (service, None),
-            Event::InitDone => return,
-        };
-        let name = format!(
-            "{}/{}",
-            service.namespace().unwrap_or_default(),
-            service.name_any()
-        );
-        if self.frontends.remove(&name) != new {
-            changed.insert(name.clone());
-        }
-        self.frontends.extend(new.map(|new| (name, new)));
-    }
-
-    fn observe_backup(&mut self, event: &Event<Arc<Service>>) {
-        let name = |service: &Service| {
-            ObjectName::new(service.namespace().unwrap_or_default(), service.name_any())
-        };
-        let changed: Vec<ObjectName> = match event {
-            Event::Init => std::mem::take(&mut self.backups)
-                .services()
-                .cloned()
-                .collect(),
-            Event::Apply(service) | Event::InitApply(service) => {
-                self.backups.set(&name(service), Some(service))
+        let (name, service) = match event {
+            Event::Init => {
+                let backups = std::mem::take(&mut self.backups);
+                self.changed.extend(backups.services().cloned());
+                self.changed
+                    .extend(std::mem::take(&mut self.frontends).into_keys());
+                return;
             }
-            Event::Delete(service) => self.backups.set(&name(service), None),
+            Event::Apply(it) | Event::InitApply(it) => (ObjectName::of(&it.metadata), Some(&**it)),
+            Event::Delete(it) => (ObjectName::of(&it.metadata), None),
             Event::InitDone => return,
         };
-        self.changed
-            .lock()
-            .extend(changed.iter().map(ToString::to_string));
+        self.changed.extend(self.backups.set(&name, service));
+
+        let frontends = service.and_then(Frontends::of);
+        if self.frontends.remove(&name) != frontends {
+            self.changed.insert(name.clone());
+        }
+        if let Some(frontends) = frontends {
+            self.frontends.insert(name, frontends);
+        }
     }
 
     /// The change for a Service that scales to zero, with the ports that routes use.
-    pub(crate) fn frontends(&self, service: &str, backends: &Backends) -> Option<Input> {
-        let (all, wait_s) = self.frontends.get(service)?;
+    pub(crate) fn frontends(&self, service: &ObjectName, backends: &Backends) -> Option<Input> {
+        let frontends = self.frontends.get(service)?;
         let used = backends.users.get(service)?;
-        let ports = all
+        let ports = frontends
+            .ports
             .iter()
-            .filter(|(name, _)| used.contains_key(name))
-            .map(|(name, it)| (name.clone(), vec![*it]));
+            .filter(|(name, _)| used.contains_key(name));
+        let ports = ports.map(|(name, address)| (name.clone(), vec![*address]));
         Some(Input::Frontends(
-            service.to_owned(),
+            service.to_string(),
             ports.collect(),
-            *wait_s,
+            frontends.wake_timeout_s,
         ))
     }
 
-    /// The Services whose slices have changed since the last call.
-    pub(crate) fn take_changed(&self) -> BTreeSet<String> {
-        let mut changed = std::mem::take(&mut *self.changed.lock());
-        let users = Vec::from_iter(
-            changed
-                .iter()
-                .flat_map(|backup| self.backups.users(&object_name(backup))),
-        );
-        changed.extend(users.into_iter().map(ToString::to_string));
+    /// The Services whose slices, or whose backup's slices, have changed since the last call.
+    pub(crate) fn take_changed(&mut self) -> BTreeSet<ObjectName> {
+        let mut changed = std::mem::take(&mut self.changed);
+        let users = changed.iter().flat_map(|backup| self.backups.users(backup));
+        let users = Vec::from_iter(users.cloned());
+        changed.extend(users);
         changed
     }
 
-    /// Includes the slices of the backup while the Service has no ready endpoint.
-    /// Sorted, so that all proxies leave out the same endpoints.
-    pub(crate) fn slices(&self, service: &str) -> Vec<Arc<EndpointSlice>> {
-        let mut slices = self.slices.get(service);
-        let has_ready = |slice: &Arc<EndpointSlice>| {
-            slice
-                .endpoints
-                .iter()
+    /// The slices of a Service, and those of its backup while it has no ready endpoint.
+    pub(crate) fn slices(&self, service: &ObjectName) -> Vec<&Slice> {
+        let of = |service| {
+            self.slices
+                .get(service)
+                .into_iter()
                 .flatten()
-                .any(|it| it.conditions.as_ref().and_then(|all| all.ready) != Some(false))
+                .map(|it| &**it)
         };
-        if let Some(backup) = self.backups.of(&object_name(service))
-            && !slices.iter().any(has_ready)
-        {
-            slices.extend(self.slices.get(&backup.to_string()));
-        }
-        slices.sort_unstable_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
+        let mut ready = of(service).flat_map(Slice::ready).flat_map(Endpoint::ips);
+        let backup = self.backups.of(service).filter(|_| ready.next().is_none());
+
+        let mut slices = Vec::from_iter(of(service).chain(backup.into_iter().flat_map(of)));
+        // At a limit, all proxies must leave out the same endpoints.
+        slices.sort_unstable_by_key(|&slice| (slice.cluster, &slice.metadata.name));
         slices
+    }
+
+    fn add_slice(&mut self, slice: Arc<Slice>) {
+        let Some(service) = slice.service_name() else {
+            return;
+        };
+        self.by_origin.insert(slice.origin(), Arc::clone(&slice));
+        self.slices.entry(service.clone()).or_default().push(slice);
+        self.changed.insert(service);
+    }
+
+    fn remove_slice(&mut self, origin: &Origin) {
+        let Some(slice) = self.by_origin.remove(origin) else {
+            return;
+        };
+        let Some(service) = slice.service_name() else {
+            return;
+        };
+
+        let mut others = self.slices.remove(&service).unwrap_or_default();
+        others.retain(|other| !Arc::ptr_eq(other, &slice));
+        if !others.is_empty() {
+            self.slices.insert(service.clone(), others);
+        }
+        self.changed.insert(service);
+    }
+}
+
+impl Frontends {
+    /// `None` unless the Service scales to zero.
+    fn of(service: &Service) -> Option<Self> {
+        let sleep = Sleep::of(service)?;
+        let spec = service.spec.as_ref()?;
+        let ip: IpAddr = spec.cluster_ip.as_ref()?.parse().ok()?;
+        let ports = spec.ports.iter().flatten().filter_map(|port| {
+            let address = SocketAddr::new(ip, port.port.try_into().ok()?);
+            Some((port.name.clone().unwrap_or_default(), address))
+        });
+        Some(Self {
+            ports: ports.collect(),
+            wake_timeout_s: sleep.wake_timeout_s,
+        })
     }
 }
 
 impl Backends {
     pub(crate) fn new() -> Self {
-        let (users, backlog, queued, has_work) = Default::default();
-        let quota = Quota::new(NAMESPACE_ENDPOINTS_MAX, NAMESPACE_ENDPOINTS_MAX * 8);
         Self {
-            users,
-            quota,
-            backlog,
-            queued,
-            has_work,
+            users: HashMap::new(),
+            quota: Quota::new(NAMESPACE_ENDPOINTS_MAX, NAMESPACE_ENDPOINTS_MAX * 8),
+            backlog: Backlog::default(),
+            queued: HashSet::new(),
+            has_work: false,
         }
     }
 
     /// Adds a user of a port. Returns whether it is the first.
-    pub(crate) fn acquire(&mut self, service: &str, port: &str) -> bool {
-        let users = self
-            .users
-            .entry(service.to_owned())
-            .or_default()
-            .entry(port.to_owned())
-            .or_default();
+    pub(crate) fn acquire(&mut self, service: &ObjectName, port: &str) -> bool {
+        let ports = self.users.entry(service.clone()).or_default();
+        let users = ports.entry(port.to_owned()).or_default();
         *users += 1;
         *users == 1
     }
 
-    pub(crate) fn release(&mut self, service: &str, port: String) {
+    /// Removes a user of a port.
+    pub(crate) fn release(&mut self, service: &ObjectName, port: String) {
         let Some(ports) = self.users.get_mut(service) else {
             return;
         };
         match ports.remove(&port) {
             Some(users @ 2..) => _ = ports.insert(port, users - 1),
+            // The Service stays in `users` until its next update has taken the port from the proxy.
             _ => self.push(service),
         }
     }
 
     /// Queues a Service, if the process has it or needs it.
-    pub(crate) fn push(&mut self, service: &str) {
-        if self.users.contains_key(service) && self.queued.insert(service.to_owned()) {
-            self.backlog.push(object_name(service));
+    pub(crate) fn push(&mut self, service: &ObjectName) {
+        if self.users.contains_key(service) && self.queued.insert(service.clone()) {
+            self.backlog.push(service.clone());
             self.has_work = true;
         }
     }
 
     /// The Service whose turn it is.
-    pub(crate) fn pop(&mut self, now: Instant) -> Option<(Turn, String)> {
-        let next = self
-            .backlog
-            .pop(now)
-            .map(|(turn, it)| (turn, format!("{}/{}", it.namespace, it.name)));
+    pub(crate) fn pop(&mut self, now: Instant) -> Option<(Turn, ObjectName)> {
+        let next = self.backlog.pop(now);
         self.has_work = next.is_some();
         next.inspect(|(_, service)| _ = self.queued.remove(service))
     }
 
-    /// Computes the used ports of a Service, and queues those that gain or lose room by that.
-    pub(crate) fn update(&mut self, service: &str, slices: &[Arc<EndpointSlice>]) -> Update {
+    /// Computes the used ports of a Service, and queues the Services that gain or lose quota.
+    pub(crate) fn update(&mut self, service: &ObjectName, slices: &[&Slice]) -> Update {
         if self.users.get(service).is_some_and(BTreeMap::is_empty) {
             self.users.remove(service);
         }
-        let used = self.users.get(service);
-        let mut by_name = BTreeMap::<&str, (usize, Vec<_>)>::new();
-        for (slice, port) in slices
-            .iter()
-            .flat_map(|it| it.ports.iter().flatten().map(move |port| (&**it, port)))
-        {
-            let name = port.name.as_deref().unwrap_or_default();
-            let number = port
-                .port
-                .filter(|_| used.is_some_and(|used| used.contains_key(name)));
-            let Some(Ok(number)) = number.map(u16::try_from) else {
-                continue;
-            };
-            let (len, slices) = by_name.entry(name).or_default();
-            *len += slice.endpoints.as_ref().map_or(0, Vec::len);
-            slices.push((slice, number));
-        }
+        let by_port = self.used_ports(service, slices);
         let size = |share: usize| {
-            by_name
+            by_port
                 .values()
-                .map(|(len, _)| share.min(*len))
+                .map(|port| share.min(port.len))
                 .sum::<usize>()
         };
-        let key = object_name(service);
-        let share = SERVICE_ENDPOINTS_MAX / by_name.len().max(1);
-        for other in self.quota.set(&key, size(share) as u64) {
-            self.push(&format!("{}/{}", other.namespace, other.name));
+
+        let share = SERVICE_ENDPOINTS_MAX / by_port.len().max(1);
+        for other in self.quota.set(service, size(share) as u64) {
+            self.push(&other);
         }
-        let refusal = self.quota.refusal(&key);
+
+        // Beyond the quota, a Service still answers with a few endpoints.
+        let refusal = self.quota.refusal(service);
         let share = refusal.map_or(share, |_| share.min(REFUSED_PORT_ENDPOINTS));
         let problem = (size(share) < size(usize::MAX)).then(|| {
             let why = refusal.map_or_else(
@@ -293,150 +281,190 @@ impl Backends {
                  of each port"
             )
         });
-        let ports = by_name
+
+        let ports = by_port
             .iter()
-            .map(|(name, (_, slices))| ((*name).to_owned(), usable(slices, share)))
-            .collect();
+            .map(|(name, port)| ((*name).to_owned(), port.usable(share)));
         Update {
-            ports,
+            ports: ports.collect(),
             entries: size(share),
             problem,
         }
     }
-}
 
-pub(crate) fn object_name(service: &str) -> ObjectName {
-    let (namespace, name) = service.split_once('/').unwrap_or_default();
-    ObjectName::new(namespace, name)
-}
-
-fn frontends(service: &Service) -> Option<(Frontends, u32)> {
-    let sleep = Sleep::of(service)?;
-    let spec = service.spec.as_ref()?;
-    let ip: IpAddr = spec.cluster_ip.as_ref()?.parse().ok()?;
-    let ports = spec.ports.iter().flatten();
-    let ports = ports.filter_map(|it| {
-        Some((
-            it.name.clone().unwrap_or_default(),
-            SocketAddr::new(ip, it.port.try_into().ok()?),
-        ))
-    });
-    Some((ports.collect(), sleep.wake_timeout_s))
-}
-
-fn service(slice: &EndpointSlice) -> Vec<String> {
-    let name = slice.labels().get("kubernetes.io/service-name");
-    Vec::from_iter(name.map(|name| format!("{}/{name}", slice.namespace().unwrap_or_default())))
-}
-
-/// The ready endpoints, or else the terminating ones that still serve. For a dual-stack Service
-/// only IPv4 is used, since the IPv6 endpoints are the same pods.
-fn usable(slices: &[(&EndpointSlice, u16)], len_max: usize) -> Vec<SocketAddr> {
-    // The first ones may not be ready.
-    let read_max = len_max.saturating_mul(16);
-    let mut all = Vec::new();
-    let endpoints = slices
-        .iter()
-        .flat_map(|port| port.0.endpoints.iter().flatten().map(move |it| (*port, it)));
-    for ((slice, number), endpoint) in endpoints.take(read_max) {
-        let Some(ip) = endpoint
-            .addresses
-            .first()
-            .and_then(|text| text.parse::<IpAddr>().ok())
-        else {
-            continue;
+    /// Groups slices by the names of the ports that routes use.
+    fn used_ports<'a>(
+        &self,
+        service: &ObjectName,
+        slices: &[&'a Slice],
+    ) -> BTreeMap<&'a str, PortSlices<'a>> {
+        let mut by_port = BTreeMap::<&str, PortSlices<'_>>::new();
+        let Some(used) = self.users.get(service) else {
+            return by_port;
         };
-        let EndpointConditions { ready, serving, .. } =
-            endpoint.conditions.clone().unwrap_or_default();
-        let is_ready = ready != Some(false);
-        if slice.address_type != "FQDN" && (is_ready || serving == Some(true)) {
-            all.push(((!is_ready, ip.is_ipv6()), SocketAddr::new(ip, number)));
+        for &slice in slices {
+            let len = slice.endpoints().iter().flat_map(Endpoint::ips).count();
+            // The proxy connects only with TCP.
+            let ports = slice.ports().filter(|port| port.protocol == Protocol::Tcp);
+            for port in ports.filter(|port| used.contains_key(&port.name)) {
+                let group = by_port.entry(&port.name).or_default();
+                group.slices.push((slice, port.number));
+                group.len += len;
+            }
         }
+        by_port
     }
-    all.sort_unstable();
-    all.dedup();
-    let best = all.first().map(|(class, _)| *class);
-    all.into_iter()
-        .filter(|(class, _)| Some(*class) == best)
-        .map(|(_, address)| address)
-        .take(len_max)
-        .collect()
+}
+
+impl PortSlices<'_> {
+    /// The addresses of the ready endpoints, or else of the terminating ones that still serve.
+    fn usable(&self, len_max: usize) -> Vec<SocketAddr> {
+        let read_max = len_max.saturating_mul(READ_PER_SENT);
+        let endpoints = self.slices.iter().flat_map(|&(slice, port)| {
+            slice
+                .endpoints()
+                .iter()
+                .map(move |endpoint| (endpoint, port))
+        });
+
+        let mut all = Vec::<((BackendState, bool), SocketAddr)>::new();
+        for (endpoint, port) in endpoints.take(read_max) {
+            let Some(state) = endpoint.conditions.state() else {
+                continue;
+            };
+            // IPv4 ranks first, because the IPv6 endpoints of a dual-stack Service are the same
+            // pods.
+            let ranked = |ip: IpAddr| ((state, ip.is_ipv6()), SocketAddr::new(ip, port));
+            all.extend(endpoint.ips().map(ranked).take(read_max - all.len()));
+        }
+
+        all.sort_unstable();
+        all.dedup();
+        let best = all.first().map(|(rank, _)| *rank);
+        all.into_iter()
+            .take_while(|(rank, _)| Some(*rank) == best)
+            .map(|(_, address)| address)
+            .take(len_max)
+            .collect()
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
     use skep_codec::from_value;
 
     use super::*;
 
+    fn name(text: &str) -> ObjectName {
+        ObjectName::parse(text).unwrap()
+    }
+
+    fn slice(name: &str, service: &str, address_type: &str, endpoints: Value) -> Arc<Slice> {
+        let labels = json!({"kubernetes.io/service-name": service});
+        let ports = json!([
+            {"name": "http", "port": 80},
+            {"name": "quic", "port": 443, "protocol": "UDP"},
+            {"name": "zero", "port": 0},
+        ]);
+        from_value(json!({
+            "metadata": {"namespace": "a", "name": name, "labels": labels},
+            "addressType": address_type,
+            "endpoints": endpoints,
+            "ports": ports,
+        }))
+        .unwrap()
+    }
+
+    /// The addresses that the proxy gets for a port of `a/web`.
+    fn sent(slices: &[&Slice], port: &str) -> String {
+        let mut backends = Backends::new();
+        backends.acquire(&name("a/web"), port);
+        let ports = backends.update(&name("a/web"), slices).ports;
+        Vec::from_iter(ports.values().flatten().map(ToString::to_string)).join(" ")
+    }
+
     #[test]
     fn terminating_endpoints_serve_only_if_none_is_ready() {
-        let slice = |ip: &str, ready: bool, serving: bool| -> Arc<EndpointSlice> {
-            let endpoints =
-                json!([{"addresses": [ip], "conditions": {"ready": ready, "serving": serving}}]);
-            let ports = json!([{"name": "other", "port": 1}, {"name": "http", "port": 80}]);
-            from_value(json!({"addressType": "IPv4", "endpoints": endpoints, "ports": ports}))
-                .unwrap()
-        };
-        let slices = [
-            slice("10.0.0.1", true, true),
-            slice("10.0.0.2", false, true),
-            slice("10.0.0.3", false, false),
+        let endpoints = [
+            ("10.0.0.1", json!(null)),
+            (
+                "10.0.0.2",
+                json!({"ready": false, "serving": true, "terminating": true}),
+            ),
+            ("10.0.0.3", json!({"ready": false, "terminating": true})),
+            ("10.0.0.4", json!({"ready": false, "serving": true})),
+            (
+                "10.0.0.5",
+                json!({"ready": false, "serving": false, "terminating": true}),
+            ),
         ];
-        let found = |slices, port: &str| {
-            let mut backends = Backends::new();
-            backends.acquire("a/web", port);
-            format!(
-                "{:?}",
-                Vec::from_iter(
-                    backends
-                        .update("a/web", slices)
-                        .ports
-                        .into_values()
-                        .flatten()
-                )
-            )
-        };
-        assert_eq!(found(&slices[..], "http"), "[10.0.0.1:80]");
-        assert_eq!(found(&slices[1..], "http"), "[10.0.0.2:80]");
-        assert_eq!(
-            [found(&slices[2..], "http"), found(&slices[..], "")],
-            ["[]", "[]"]
-        );
+        let slices = endpoints.map(|(ip, conditions)| {
+            let endpoint = json!({"addresses": [ip], "conditions": conditions});
+            slice(ip, "web", "IPv4", json!([endpoint]))
+        });
+        let slices = slices.each_ref().map(|slice| &**slice);
+
+        assert_eq!(sent(&slices, "http"), "10.0.0.1:80");
+        assert_eq!(sent(&slices[1..], "http"), "10.0.0.2:80 10.0.0.3:80");
+        assert_eq!(sent(&slices[3..], "http"), "");
+    }
+
+    #[test]
+    fn all_ip_addresses_are_used_once_at_tcp_ports() {
+        let several = json!([{"addresses": ["10.0.0.1", "invalid", "10.0.0.2"]}]);
+        let several = slice("1", "web", "IPv4", several);
+        let repeated = slice("2", "web", "IPv4", json!([{"addresses": ["10.0.0.1"]}]));
+        let domain = slice("3", "web", "FQDN", json!([{"addresses": ["10.0.0.3"]}]));
+        let slices = [&*several, &repeated, &domain];
+
+        assert_eq!(sent(&slices, "http"), "10.0.0.1:80 10.0.0.2:80");
+        for port in ["quic", "zero", ""] {
+            assert_eq!(sent(&slices, port), "", "{port}");
+        }
     }
 
     #[test]
     fn a_backup_serves_while_no_endpoint_is_ready() {
-        let metadata = json!({
-            "namespace": "a",
-            "name": "web",
-            "annotations": {"service.skep.io/backup": "spare"},
-        });
-        let mut endpoints = Endpoints::new();
-        endpoints.observe_service(&Event::Apply(
-            from_value(json!({"metadata": metadata})).unwrap(),
-        ));
+        let annotations = json!({"service.skep.io/backup": "spare"});
+        let metadata = json!({"namespace": "a", "name": "web", "annotations": annotations});
+        let service = from_value(json!({"metadata": metadata})).unwrap();
+        let mut endpoints = Endpoints::default();
+        endpoints.observe_service(&Event::Apply(service));
         endpoints.take_changed();
-        for name in ["spare", "web"] {
-            let metadata = json!({
-                "namespace": "a",
-                "name": name,
-                "uid": name,
-                "resourceVersion": "1",
-                "labels": {"kubernetes.io/service-name": name},
-            });
-            let slice = json!({
-                "metadata": metadata,
-                "addressType": "IPv4",
-                "endpoints": [{"addresses": ["10.0.0.1"]}],
-            });
-            endpoints.observe(Event::Apply(from_value(slice).unwrap()));
-            assert!(endpoints.take_changed().contains("a/web"));
-            assert_eq!(
-                Vec::from_iter(endpoints.slices("a/web").iter().map(|it| it.name_any())),
-                [name]
+
+        for (service, address_type, address, expected) in [
+            ("spare", "IPv4", "10.0.0.1", "10.0.0.1:80"),
+            ("web", "FQDN", "example.org", "10.0.0.1:80"),
+            ("web", "IPv4", "10.0.0.2", "10.0.0.2:80"),
+        ] {
+            let slice = slice(
+                service,
+                service,
+                address_type,
+                json!([{"addresses": [address]}]),
             );
+            endpoints.observe(Event::Apply(slice));
+            assert!(endpoints.take_changed().contains(&name("a/web")));
+            assert_eq!(sent(&endpoints.slices(&name("a/web")), "http"), expected);
+        }
+    }
+
+    #[test]
+    fn a_slice_leaves_its_service_when_it_is_relabeled_deleted_or_not_listed() {
+        let of = |service| slice("1", service, "IPv4", json!([]));
+        for event in [
+            Event::Apply(of("other")),
+            Event::Delete(of("")),
+            Event::Init,
+        ] {
+            let mut endpoints = Endpoints::default();
+            endpoints.observe(Event::Apply(of("web")));
+            endpoints.take_changed();
+
+            endpoints.observe(event);
+            assert!(endpoints.take_changed().contains(&name("a/web")));
+            assert!(endpoints.slices(&name("a/web")).is_empty());
         }
     }
 
@@ -448,8 +476,8 @@ mod tests {
             Vec::from_iter((1..=100).map(|it| json!({"name": format!("p{it}"), "port": it})));
         let slice =
             json!({"addressType": "IPv4", "endpoints": Vec::from_iter(endpoints), "ports": ports});
-        (1..=used).for_each(|it| _ = backends.acquire(service, &format!("p{it}")));
-        backends.update(service, &[from_value(slice).unwrap()])
+        (1..=used).for_each(|it| _ = backends.acquire(&name(service), &format!("p{it}")));
+        backends.update(&name(service), &[&from_value(slice).unwrap()])
     }
 
     fn drain(backends: &mut Backends) -> Vec<String> {
@@ -458,7 +486,7 @@ mod tests {
             backends
                 .backlog
                 .finish(turn, 1, std::time::Duration::ZERO, Instant::now());
-            Some(service)
+            Some(service.to_string())
         };
         std::iter::from_fn(next).collect()
     }
@@ -497,7 +525,7 @@ mod tests {
             sent(add(&mut backends, "a/large", 0, 20)),
             (2 * REFUSED_PORT_ENDPOINTS, true)
         );
-        backends.release("a/small", "p1".to_owned());
+        backends.release(&name("a/small"), "p1".to_owned());
         assert_eq!(sent(add(&mut backends, "a/small", 0, 1)), (0, false));
         assert_eq!(drain(&mut backends), ["a/small", "a/large"]);
         assert_eq!(
@@ -514,12 +542,12 @@ mod tests {
         let mut backends = Backends::new();
         let used = ["a/1", "a/2", "a/3", "a/1", "b/1"];
         assert_eq!(
-            used.map(|service| backends.acquire(service, "")),
+            used.map(|service| backends.acquire(&name(service), "")),
             [true, true, true, false, true]
         );
         used.into_iter()
             .chain(["c/unused"])
-            .for_each(|service| backends.push(service));
+            .for_each(|service| backends.push(&name(service)));
         assert_eq!(drain(&mut backends), ["a/1", "b/1", "a/2", "a/3"]);
         assert!(!backends.has_work);
     }

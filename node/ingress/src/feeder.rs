@@ -26,7 +26,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
 use crate::Role;
 use crate::addresses::{self, Addresses};
-use crate::endpoints::{Backends, Endpoints, SERVICE_ENDPOINTS_MAX, Update, object_name};
+use crate::endpoints::{Backends, Endpoints, SERVICE_ENDPOINTS_MAX, Update};
 use crate::metrics::Metrics;
 use crate::routes::{Routes, Skipped};
 use crate::tracer::{Question, Tracer};
@@ -65,7 +65,7 @@ pub(crate) struct Feeder<'a> {
 struct Running {
     process: Process,
     /// The Services of each part, with their ports.
-    parts: HashMap<String, BTreeSet<(String, String)>>,
+    parts: HashMap<String, BTreeSet<(ObjectName, String)>>,
     backends: Backends,
     /// The endpoints that are sent ahead of a part. Its further Services wait in the backlog.
     ahead_max: usize,
@@ -87,7 +87,7 @@ impl<'a> Feeder<'a> {
     ) -> Self {
         let (changed, unlisted, is_listed, running, report) = Default::default();
         let routes = Routes::new();
-        let endpoints = Endpoints::new();
+        let endpoints = Endpoints::default();
         let (addresses, queue, suspects) = Default::default();
         Self {
             name,
@@ -430,7 +430,7 @@ impl Running {
         let used = BTreeSet::from_iter(
             part.iter()
                 .flat_map(Part::targets)
-                .map(|it| (it.service.clone(), it.port.clone())),
+                .filter_map(|it| Some((ObjectName::parse(&it.service)?, it.port.clone()))),
         );
         let new = used
             .iter()
@@ -463,7 +463,7 @@ impl Running {
     /// Returns the number of entries.
     async fn set_endpoints(
         &mut self,
-        service: &str,
+        service: &ObjectName,
         endpoints: &Endpoints,
         recorder: &Recorder,
     ) -> io::Result<usize> {
@@ -473,7 +473,7 @@ impl Running {
             problem,
         } = self.backends.update(service, &endpoints.slices(service));
         if let Some(message) = problem {
-            let ObjectName { namespace, name } = object_name(service);
+            let ObjectName { namespace, name } = service.clone();
             let [api_version, kind, namespace, name] =
                 ["v1".to_owned(), "Service".to_owned(), namespace, name].map(Some);
             let object = ObjectReference {
@@ -487,7 +487,7 @@ impl Running {
         }
         let change = endpoints.frontends(service, &self.backends);
         self.process
-            .apply(change.unwrap_or_else(|| Input::Endpoints(service.to_owned(), ports)))
+            .apply(change.unwrap_or_else(|| Input::Endpoints(service.to_string(), ports)))
             .await
             .map(|()| entries)
     }

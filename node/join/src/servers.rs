@@ -3,7 +3,6 @@
 //! The node learns the servers from the endpoints of the Service `kubernetes`, and keeps them on
 //! disk: later it finds the cluster even if the server that it joined is gone.
 
-use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,11 +13,11 @@ use std::{fs, io};
 use bytes::Bytes;
 use http::{Request, Response, Uri};
 use http_body::{Frame, SizeHint};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::Api;
 use kube::client::Body;
 use kube::{Client, Error as ApiError};
 use parking_lot::RwLock;
+use skep_netmodel::slice::Slice;
 use skep_telemetry::Component;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -280,7 +279,7 @@ impl ClusterClient {
     /// Discovers the cluster's servers, and fails over if the current one is unhealthy. Never
     /// returns.
     pub(crate) async fn follow(&self) {
-        let slices = Api::<EndpointSlice>::namespaced(self.client(), "default");
+        let slices = Api::<Slice>::namespaced(self.client(), "default");
         let mut failures = 0;
         loop {
             let asked = self.current();
@@ -314,7 +313,7 @@ impl ClusterClient {
         }
     }
 
-    fn learn(&self, slice: &EndpointSlice) {
+    fn learn(&self, slice: &Slice) {
         let learned = urls(slice);
         if learned.is_empty() {
             return;
@@ -347,21 +346,10 @@ fn merged<'a>(given: &[String], learned: impl Iterator<Item = &'a str>) -> Vec<S
     all
 }
 
-fn urls(slice: &EndpointSlice) -> Vec<String> {
-    let port = slice
-        .ports
-        .iter()
-        .flatten()
-        .find_map(|port| u16::try_from(port.port?).ok());
-    let addresses = slice
-        .endpoints
-        .iter()
-        .flatten()
-        .flat_map(|endpoint| &endpoint.addresses);
-    let addresses = addresses.filter_map(|address| address.parse::<IpAddr>().ok());
-    addresses
-        .zip(port.into_iter().cycle())
-        .map(|server| format!("https://{}", SocketAddr::from(server)))
+fn urls(slice: &Slice) -> Vec<String> {
+    slice
+        .servers()
+        .map(|server| format!("https://{server}"))
         .collect()
 }
 
@@ -436,7 +424,7 @@ mod tests {
 
     #[test]
     fn servers_are_learned_from_the_service() {
-        let slice: EndpointSlice = from_value(json!({
+        let slice: Slice = from_value(json!({
             "addressType": "IPv4", "metadata": {},
             "endpoints": [{"addresses": ["192.0.2.1"]}, {"addresses": ["2001:db8::2"]}],
             "ports": [{"port": 6443}],

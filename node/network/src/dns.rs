@@ -107,7 +107,7 @@ impl DnsLoop {
             .boxed();
         let changes = zone::changes(
             self.replica.events(),
-            self.replica.events(),
+            self.replica.slices(),
             &self.quarantine,
         );
         if let Err(error) = serve(self.server, interfaces, changes).await {

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{Namespace, Node, ObjectReference, Pod, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt as _;
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
@@ -16,6 +15,7 @@ use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use skep_fair::FairQueue;
 use skep_informer::{EventType, Events, Recorder};
+use skep_netmodel::slice::Slice;
 use skep_netmodel::{Cause, ClusterNetworkPolicy, ObjectName, Problem};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -203,7 +203,7 @@ fn is_ready(node: &Node) -> bool {
 async fn reference(client: &kube::Client, notice: &Notice) -> Option<ObjectReference> {
     let kinds = [
         ApiResource::erase::<Service>(&()),
-        ApiResource::erase::<EndpointSlice>(&()),
+        ApiResource::erase::<Slice>(&()),
         ApiResource::erase::<NetworkPolicy>(&()),
         ApiResource::erase::<ClusterNetworkPolicy>(&()),
         ApiResource::from_gvk_with_plural(

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{ListParams, ObjectList};
 use kube::{Api, Client};
 use skep_bpf::Sizes;
 use skep_informer::Lenient;
+use skep_netmodel::slice::Slice;
 
 /// The objects of each kind that stand for all.
 const SAMPLE: u32 = 64;
@@ -25,16 +25,14 @@ pub(crate) async fn map_sizes(client: &Client, pin_dir: &Path) -> Sizes {
         return Sizes::default();
     }
     let services = Api::<Lenient<Service>>::all(client.clone());
-    let slices = Api::<Lenient<EndpointSlice>>::all(client.clone());
+    let slices = Api::<Lenient<Slice>>::all(client.clone());
     let first = ListParams::default().limit(SAMPLE);
     let both = futures::future::try_join(services.list(&first), slices.list(&first));
     let Ok(Ok((services, slices))) = tokio::time::timeout(TIMEOUT, both).await else {
         tracing::info!("failed to count Services; maps start at their default sizes");
         return Sizes::default();
     };
-    let backends = |it: &EndpointSlice| {
-        (len(it.ports.as_ref()) * len(it.endpoints.as_ref())).clamp(1, BACKENDS_MAX)
-    };
+    let backends = |it: &Slice| (it.ports().count() * it.endpoints().len()).clamp(1, BACKENDS_MAX);
     Sizes::for_services(total(&services, ports), total(&slices, backends))
 }
 

@@ -85,6 +85,7 @@ pub fn decode_row(row: &Backend) -> skep_netmodel::Backend {
         .into_iter()
         .find(|tier| tier_number(*tier) == row.flags.tier());
     skep_netmodel::Backend {
+        cluster: skep_netmodel::slice::ClusterId::LOCAL,
         state,
         address: row.addr.into(),
         port: row.port.get(),

@@ -181,6 +181,7 @@ fn row(row: &ServiceRow) -> (String, String) {
         };
         (
             Backend {
+                cluster: skep_netmodel::slice::ClusterId::LOCAL,
                 state: one.state,
                 address: one.address,
                 port: one.port,

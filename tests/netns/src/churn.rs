@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use parking_lot::Mutex;
 use serde_json::json;
 use skep_bpf::{Datapath, Options};
+use skep_netmodel::slice::{Origin, Slice};
 use skep_netmodel::{Model, NodeIdentity, Outcome};
 use skep_testkit::Netns;
 
@@ -304,7 +304,7 @@ impl Objects {
         let name = format!("s{service}-{slice}");
         let current = &self.services[service].slices[slice];
         if current.is_empty() {
-            return self.model.remove_slice("churn", &name);
+            return self.model.remove_slice(&Origin::local("churn", &name));
         }
         let endpoints: Vec<_> = current
             .iter()
@@ -328,7 +328,7 @@ impl Objects {
             "ports": [{"name": "web", "port": POD_PORT, "protocol": "TCP"},
                 {"name": "dns", "port": POD_PORT, "protocol": "UDP"}],
         });
-        let object: EndpointSlice = skep_codec::from_value(object).expect("a valid EndpointSlice");
+        let object: Slice = skep_codec::from_value(object).expect("a valid EndpointSlice");
         self.model.upsert_slice(&object)
     }
 }

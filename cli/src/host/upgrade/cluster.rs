@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 use semver::Version;
+use skep_netmodel::slice::Slice;
 
 use super::remote::{Binary, Host, Installed, Remote};
 use crate::health::check_api;
@@ -132,18 +132,9 @@ impl Upgrade<'_> {
     /// Lists the machines in the order of the upgrade, and logs in to each.
     async fn observe<'a>(&self, binaries: &'a BTreeMap<&str, Binary>) -> Result<Vec<Target<'a>>> {
         let client = client(&self.kubeconfig).await?;
-        let slices = Api::<EndpointSlice>::namespaced(client.clone(), "default");
-        let servers = slices
-            .get("kubernetes")
-            .await
-            .context("list the servers")?
-            .endpoints;
-        let servers = servers
-            .iter()
-            .flatten()
-            .flat_map(|endpoint| &endpoint.addresses)
-            .map(|address| address.parse());
-        let mut servers = servers.collect::<Result<BTreeSet<_>, _>>()?;
+        let slices = Api::<Slice>::namespaced(client.clone(), "default");
+        let slice = slices.get("kubernetes").await.context("list the servers")?;
+        let mut servers = BTreeSet::from_iter(slice.servers().map(|server| server.ip()));
         // The embedded store also knows the servers that are down. A sole member may have an old
         // address.
         let members = in_time(skep_server::list_servers(&client))

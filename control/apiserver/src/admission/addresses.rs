@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use skep_netmodel::port_ranges;
+use skep_netmodel::slice::Slice;
 use skep_registry::{FieldError, FieldErrorKind, Object, typed_ref};
 
 use super::holders::{Claims, parse_ip, reported_addresses};
@@ -526,16 +527,10 @@ fn api_endpoints(admission: &Admission) -> (Vec<IpAddr>, i32) {
     else {
         return (Vec::new(), 0);
     };
-    let addresses = slice
-        .endpoints
-        .iter()
-        .flatten()
-        .flat_map(|endpoint| &endpoint.addresses);
-    let port = slice.ports.iter().flatten().find_map(|port| port.port);
-    (
-        addresses.filter_map(|address| parse_ip(address)).collect(),
-        port.unwrap_or_default(),
-    )
+    let servers = Vec::from_iter(Slice::decode(slice).servers());
+    let addresses = servers.iter().map(|server| server.ip().to_canonical());
+    let port = servers.first().map_or(0, |server| server.port().into());
+    (addresses.collect(), port)
 }
 
 fn list(admission: &Admission, (group, plural): (&str, &str), prefix: &str) -> Vec<Arc<Cached>> {

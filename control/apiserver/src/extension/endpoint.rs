@@ -4,12 +4,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use skep_netmodel::slice::{SERVICE_NAME, Slice};
 
 use crate::cache::Cache;
 use crate::object::Served;
-
-/// The label with the name of a slice's Service.
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// Why a Service cannot be called.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,33 +101,11 @@ impl Endpoints {
         let mut addresses = Vec::new();
         for slice in slices
             .iter()
-            .filter_map(|slice| slice.typed::<EndpointSlice>())
+            .filter_map(|slice| slice.typed::<EndpointSlice>().map(Slice::decode))
         {
-            let port = slice
-                .ports
-                .iter()
-                .flatten()
-                .find(|port| port.name.as_deref().unwrap_or_default() == port_name);
-            let Some(port) = port.and_then(|port| port.port) else {
-                continue;
-            };
-            let ready = |endpoint: &&k8s_openapi::api::discovery::v1::Endpoint| {
-                endpoint
-                    .conditions
-                    .as_ref()
-                    .and_then(|conditions| conditions.ready)
-                    != Some(false)
-            };
-            let ready = slice
-                .endpoints
-                .iter()
-                .flatten()
-                .filter(ready)
-                .filter_map(|endpoint| endpoint.addresses.first());
-            addresses.extend(ready.map(|address| match address.contains(':') {
-                true => format!("[{address}]:{port}"),
-                false => format!("{address}:{port}"),
-            }));
+            if let Some(port) = slice.port(port_name) {
+                addresses.extend(slice.ready().map(|it| it.address.authority(port)));
+            }
         }
         if addresses.is_empty() {
             return Err(Missing::Endpoints(port_name.to_owned()));

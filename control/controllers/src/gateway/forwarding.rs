@@ -2,10 +2,11 @@
 //! Gateway's Service, so the kernel balances them without a proxy.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
-use k8s_openapi::api::discovery::v1::EndpointConditions;
 use skep_httproute::Target;
+use skep_netmodel::BackendState;
+use skep_netmodel::slice::{AddressType, Slice};
 
 use super::api::Route;
 use super::backend::Backends;
@@ -38,8 +39,15 @@ pub(super) fn endpoints(caches: &Caches, kind: RouteKind, route: &Route) -> Endp
         let Ok(target) = backends.of_route(kind, route.namespace(), reference) else {
             continue;
         };
-        for family in ["IPv4", "IPv6"] {
-            let usable = usable(caches, &target, family);
+        // The Service of a Gateway could feed its own slices.
+        let slices = caches.slices_of.get(&target.service);
+        let slices = slices
+            .iter()
+            .filter(|slice| Key::of(&slice.metadata).is_none());
+        let slices = Vec::from_iter(slices.map(|slice| Slice::decode(slice)));
+
+        for family in [AddressType::Ipv4, AddressType::Ipv6] {
+            let usable = usable(&slices, &target, family);
             let share = f64::from(reference.weight) / usable.len() as f64;
             for (address, node) in usable {
                 shares.entry(address).or_insert((0.0, node)).0 += share;
@@ -55,44 +63,31 @@ pub(super) fn endpoints(caches: &Caches, kind: RouteKind, route: &Route) -> Endp
 }
 
 /// The ready endpoints, or else the terminating ones that still serve, each with its node.
-fn usable(caches: &Caches, target: &Target, family: &str) -> Vec<(SocketAddr, Option<String>)> {
-    let [mut ready, mut serving] = [BTreeMap::new(), BTreeMap::new()];
-    // The Service of a Gateway could feed its own slices.
-    let slices = caches.slices_of.get(&target.service);
-    for slice in slices
-        .iter()
-        .filter(|slice| slice.address_type == family && Key::of(&slice.metadata).is_none())
-    {
-        let named = slice
-            .ports
-            .iter()
-            .flatten()
-            .find(|port| port.name.as_deref().unwrap_or_default() == target.port);
-        let Some(port) = named.and_then(|port| u16::try_from(port.port?).ok()) else {
+fn usable(
+    slices: &[Slice],
+    target: &Target,
+    family: AddressType,
+) -> Vec<(SocketAddr, Option<String>)> {
+    let mut ready = BTreeMap::new();
+    let mut serving = BTreeMap::new();
+    for slice in slices.iter().filter(|it| it.address_type() == Some(family)) {
+        let Some(port) = slice.port(&target.port) else {
             continue;
         };
-        for endpoint in slice.endpoints.iter().flatten() {
-            let Some(ip) = endpoint
-                .addresses
-                .first()
-                .and_then(|text| text.parse::<IpAddr>().ok())
-            else {
+        for endpoint in slice.endpoints() {
+            let (Some(ip), Some(state)) = (endpoint.ip(), endpoint.conditions.state()) else {
                 continue;
             };
-            let class = match endpoint.conditions.clone().unwrap_or_default() {
-                EndpointConditions {
-                    ready: None | Some(true),
-                    ..
-                } => &mut ready,
-                EndpointConditions {
-                    serving: Some(true),
-                    ..
-                } => &mut serving,
-                _ => continue,
+            let class = if state == BackendState::Active {
+                &mut ready
+            } else {
+                &mut serving
             };
-            class.insert(SocketAddr::new(ip, port), endpoint.node_name.clone());
+            let node = endpoint.node_name.as_deref().map(str::to_owned);
+            class.insert(SocketAddr::new(ip, port), node);
         }
     }
+
     if ready.is_empty() { serving } else { ready }
         .into_iter()
         .take(BACKEND_ENDPOINTS_MAX)

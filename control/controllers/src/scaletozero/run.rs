@@ -10,6 +10,7 @@ use kube::ResourceExt as _;
 use kube::core::ApiResource;
 use skep_balancing::sleep::{Phase, Settings, Sleep, State, Target};
 use skep_informer::{Index, Recorder, reference};
+use skep_netmodel::slice::{SERVICE_NAME, Slice};
 use skep_reconcile::{Options, Reconciler, Requeue};
 use skep_telemetry::{Component, Counter, Family, Labels, Sample, labels, write_metric};
 
@@ -55,7 +56,7 @@ pub(crate) async fn run(context: Context) {
     let keys = queue.clone();
     slices.informer().on_change(move |change| {
         if let Some(slice) = change.latest()
-            && let Some(name) = slice.labels().get("kubernetes.io/service-name")
+            && let Some(name) = slice.labels().get(SERVICE_NAME)
             && let Some(key) = services
                 .informer()
                 .get(namespace(slice.as_ref()), name)
@@ -233,12 +234,7 @@ impl Controller {
         let slices = self
             .slices
             .get(&ObjectKey::of(service.as_ref()).to_string());
-        let mut all = slices
-            .iter()
-            .flat_map(|it| it.endpoints.iter().flatten())
-            .filter_map(|it| it.conditions.as_ref());
-        let has_ready = all.clone().any(|it| it.ready != Some(false));
-        let has_pods = has_ready || all.any(|it| it.terminating != Some(true));
+        let (has_ready, has_pods) = presence(&slices);
         Some(Member {
             service,
             state,
@@ -321,4 +317,36 @@ fn export_metrics(services: &Objects<Service>) -> Arc<Index<Service>> {
             );
         });
     index
+}
+
+/// Whether an endpoint is ready, and whether one is ready or may become so.
+fn presence(slices: &[Arc<EndpointSlice>]) -> (bool, bool) {
+    let slices = Vec::from_iter(slices.iter().map(|slice| Slice::decode(slice)));
+    let mut endpoints = slices.iter().flat_map(Slice::endpoints);
+    let has_ready = endpoints.clone().any(|it| it.conditions.ready);
+    let has_pods = has_ready || endpoints.any(|it| !it.conditions.terminating);
+    (has_ready, has_pods)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_endpoint_without_conditions_is_ready() {
+        for (conditions, expected) in [
+            (json!(null), (true, true)),
+            (json!({"ready": false}), (false, true)),
+            (json!({"ready": false, "terminating": true}), (false, false)),
+        ] {
+            let endpoint = json!({"addresses": ["10.0.0.1"], "conditions": conditions});
+            let slice = json!({"addressType": "IPv4", "endpoints": [endpoint]});
+            assert_eq!(
+                presence(&[skep_codec::from_value(slice).unwrap()]),
+                expected
+            );
+        }
+    }
 }

@@ -166,9 +166,11 @@ fn ack(revision: u64) -> FollowRequest {
 }
 
 fn list<K: Streamed + Clone>(replica: &Replica) -> Vec<K> {
-    let events = replica
-        .events::<K>()
-        .take_while(|event| std::future::ready(!matches!(event, Event::InitDone)));
+    listed(replica.events())
+}
+
+fn listed<K: Clone>(events: futures::stream::BoxStream<'static, Event<Arc<K>>>) -> Vec<K> {
+    let events = events.take_while(|event| std::future::ready(!matches!(event, Event::InitDone)));
     let object = |event| {
         if let Event::InitApply(object) = event {
             Some(Arc::unwrap_or_clone(object))
@@ -419,7 +421,7 @@ fn a_replaced_endpoint_takes_a_tenth_of_the_bytes_unless_the_node_is_older_or_fa
     for node in [&current, &slow, &stalled, &older] {
         sent(&mut world, node);
     }
-    let slices = list::<k8s_openapi::api::discovery::v1::EndpointSlice>;
+    let slices = |replica: &Replica| listed(replica.slices());
     let mut whole = 0;
     for count in 1..=30 {
         replace(&mut world, count);

@@ -18,7 +18,7 @@ base:
       nodeName: worker
       containers: [{name: main, ports: [{name: http, containerPort: 8080}], readinessProbe: {httpGet: {path: /ok, port: 8081}}}]
     status: {podIPs: [{ip: 10.42.0.2}], conditions: [{type: Ready, status: "True"}]}
-  EndpointSlice: {metadata: {namespace: shop, labels: {kubernetes.io/service-name: NAME}}, endpoints: [{}], ports: [{}]}
+  EndpointSlice: {metadata: {namespace: shop, labels: {kubernetes.io/service-name: NAME}}, addressType: IPv4, endpoints: [{addresses: [10.42.0.2]}], ports: [{port: 8080}]}
   Deployment: {metadata: *meta, spec: {replicas: 1, template: {metadata: *meta}}}
   StatefulSet: {metadata: *meta, spec: {replicas: 0, template: {metadata: *meta}}}
   CronJob: {metadata: *meta, spec: {jobTemplate: {spec: {template: {metadata: *meta}}}}}
@@ -110,7 +110,8 @@ mistakes:
     expect: {Warning Service BackupUnusable: has no port}
   stale: {EndpointSlice: null, expect: {Error Service NoEndpoints: pod stale is ready}}
   empty: {Service: {spec: {selector: null}}, EndpointSlice: null, expect: {Error Service NoEndpoints: no selector}}
-  slice: {Service: {spec: {selector: null}}, EndpointSlice: {ports: [{name: sql}]}, expect: {Error Service EndpointPortMismatch: sql}}
+  slice: {Service: {spec: {selector: null}}, EndpointSlice: {ports: [{name: sql, port: 5432}]}, expect: {Error Service EndpointPortMismatch: sql}}
+  numberless: {Service: {spec: {selector: null}}, EndpointSlice: {ports: [{}]}, expect: {Error Service EndpointPortMismatch: has the port}}
   balancer: {Service: {spec: {type: LoadBalancer}}, expect: {Error Service NoLoadBalancerAddress: LoadBalancerIPPool}}
   overlap:
     Service:

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use super::{Change, Model, Outcome, is_split};
 use crate::adjust::Overlay;
+use crate::candidates::{Candidates, SliceKey};
 use crate::edit::{EDITED_BACKENDS_MIN, Edit, differences};
 use crate::service::Port;
-use crate::slice::Slice;
 use crate::tiers::{Member, Tiers};
 use crate::traffic::{Hints, Locality, Policy};
 use crate::{Backend, BackendState, ObjectName, PortName, ServiceSpec};
@@ -25,19 +25,24 @@ pub(super) struct Summary {
     backup: Changed,
 }
 
-/// The slices that have changed, as they were. A new one was empty.
-type Changed = BTreeMap<String, Arc<Slice>>;
+/// The slices that have changed, as they were. `None` for a new one.
+type Changed = BTreeMap<SliceKey, Option<Arc<Candidates>>>;
 
 /// Some slices before and after a change.
-type Versions<'a> = [Vec<&'a Slice>; 2];
+type Versions<'a> = [Vec<&'a Candidates>; 2];
 
 impl Model {
     /// Records a slice as it was before a change.
-    pub(super) fn remember_slice(&mut self, service: &ObjectName, name: &str, former: Slice) {
+    pub(super) fn remember_slice(
+        &mut self,
+        service: &ObjectName,
+        key: &SliceKey,
+        former: Option<Candidates>,
+    ) {
         if self.summaries.is_empty() {
             return;
         }
-        let former = Arc::new(former);
+        let former = former.map(Arc::new);
         for user in self.tiering.backups.users(service).chain([service]) {
             if let Some(summary) = self.summaries.get_mut(user) {
                 let changed = if user == service {
@@ -45,9 +50,7 @@ impl Model {
                 } else {
                     &mut summary.backup
                 };
-                changed
-                    .entry(name.to_owned())
-                    .or_insert_with(|| Arc::clone(&former));
+                changed.entry(key.clone()).or_insert_with(|| former.clone());
             }
         }
     }
@@ -60,7 +63,7 @@ impl Model {
             .map(Vec::as_slice)
             .unwrap_or_default();
         let backup = self.tier_context(service).backup;
-        let slices = own.iter().chain(backup).map(|(_, slice)| slice);
+        let slices = own.iter().chain(backup);
         let len: usize = slices.clone().map(|slice| slice.addresses().len()).sum();
         // The quota does not count endpoints that no port uses.
         if len < EDITED_BACKENDS_MIN || len as u64 > self.quota.size(service) {
@@ -73,18 +76,15 @@ impl Model {
             return None;
         }
         let hints = ports.iter().map(|port| {
-            let backups: usize = backup
-                .iter()
-                .map(|(_, slice)| slice.backends_len(port))
-                .sum();
+            let backups: usize = backup.iter().map(|slice| slice.backends_len(port)).sum();
             (
-                Hints::of(own.iter().flat_map(|(_, slice)| slice.backends(port))),
+                Hints::of(own.iter().flat_map(|slice| slice.backends(port))),
                 backups,
             )
         });
         let mut addresses = HashSet::with_capacity(len);
         let is_distinct = slices
-            .flat_map(Slice::addresses)
+            .flat_map(Candidates::addresses)
             .all(|address| addresses.insert(address));
         is_distinct.then(|| Summary {
             addresses,
@@ -214,12 +214,11 @@ impl Summary {
     }
 }
 
-fn versions<'a>(changed: &'a Changed, slices: &'a [(String, Slice)]) -> Versions<'a> {
-    let current = |name: &String| {
-        Some(&slices[slices.binary_search_by(|(other, _)| other.cmp(name)).ok()?].1)
-    };
+fn versions<'a>(changed: &'a Changed, slices: &'a [Candidates]) -> Versions<'a> {
+    let current =
+        |key: &SliceKey| Some(&slices[slices.binary_search_by(|it| it.key.cmp(key)).ok()?]);
     [
-        changed.values().map(|slice| &**slice).collect(),
+        changed.values().flatten().map(|slice| &**slice).collect(),
         changed.keys().filter_map(current).collect(),
     ]
 }

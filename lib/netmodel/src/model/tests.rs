@@ -2,6 +2,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::slice::ClusterId;
 
 fn node() -> NodeIdentity {
     NodeIdentity {
@@ -33,14 +34,18 @@ fn web() -> Service {
     }))
 }
 
-fn slice(name: &str, service: &str, endpoints: Value) -> EndpointSlice {
+fn slice(name: &str, service: &str, endpoints: Value) -> Slice {
+    slice_of_type("IPv4", name, service, endpoints)
+}
+
+fn slice_of_type(address_type: &str, name: &str, service: &str, endpoints: Value) -> Slice {
     skep_codec::from_value(json!({
         "metadata": {
             "namespace": "shop",
             "name": name,
             "labels": {"kubernetes.io/service-name": service},
         },
-        "addressType": "IPv4",
+        "addressType": address_type,
         "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}],
         "endpoints": endpoints,
     }))
@@ -126,7 +131,7 @@ fn an_endpoint_in_two_slices_counts_once_in_its_best_state() {
         text(&outcome),
         ["set shop/web:http TCP at 10.96.0.10:80 node:30080 to [10.42.0.1:8080]"]
     );
-    let outcome = model.remove_slice("shop", "web-2");
+    let outcome = model.remove_slice(&Origin::local("shop", "web-2"));
     assert_eq!(
         text(&outcome),
         ["set shop/web:http TCP at 10.96.0.10:80 node:30080 to [10.42.0.1:8080 terminating]"]
@@ -134,7 +139,42 @@ fn an_endpoint_in_two_slices_counts_once_in_its_best_state() {
 }
 
 #[test]
-fn a_relabelled_slice_leaves_its_former_service() {
+fn only_first_addresses_of_ip_slices_are_backends() {
+    let mut model = Model::new(node());
+    model.upsert_service(&web());
+    let several = json!([{"addresses": ["10.42.0.1", "10.42.0.2"]}]);
+    model.upsert_slice(&slice("web-1", "web", several));
+    let name = json!([{"addresses": ["10.42.0.3"]}]);
+    model.upsert_slice(&slice_of_type("FQDN", "web-2", "web", name));
+
+    let backends = &model.specs().last().unwrap().backends;
+    assert_eq!(*backends, [Backend::active([10, 42, 0, 1].into(), 8080)]);
+}
+
+#[test]
+fn a_slice_of_another_cluster_keeps_its_origin_and_is_never_local() {
+    let on_this_node = |address: &str| json!([{"addresses": [address], "nodeName": "here"}]);
+    let own = slice("web-1", "web", on_this_node("10.42.0.1"));
+    let mut remote = slice("web-1", "web", on_this_node("10.43.0.1"));
+    remote.cluster = ClusterId(1);
+    let clusters = |model: &Model| {
+        let backends = &model.specs().last().unwrap().backends;
+        Vec::from_iter(backends.iter().map(|backend| backend.cluster))
+    };
+
+    let mut model = Model::new(node());
+    model.upsert_service(&web());
+    model.upsert_slice(&own);
+    model.upsert_slice(&remote);
+    assert_eq!(clusters(&model), [ClusterId::LOCAL, ClusterId(1)]);
+    assert!(model.local().eq([IpAddr::from([10, 42, 0, 1])]));
+
+    model.remove_slice(&own.origin());
+    assert_eq!(clusters(&model), [ClusterId(1)]);
+}
+
+#[test]
+fn a_relabeled_slice_leaves_its_former_service() {
     let mut model = Model::new(node());
     model.upsert_service(&web());
     model.upsert_slice(&slice(
@@ -291,7 +331,7 @@ fn weights_come_from_the_slice() {
             "web",
             json!([{"addresses": ["10.42.0.1"]}, {"addresses": ["10.42.0.2"]}]),
         );
-        slice.metadata.annotations = Some([(crate::WEIGHTS.to_owned(), weights.to_owned())].into());
+        slice.set_endpoints(slice.endpoints().to_vec(), weights);
         let problems = model.upsert_slice(&slice).problems.len();
         let spec = model.specs().last().unwrap();
         (
@@ -347,7 +387,7 @@ proptest! {
     fn only_the_last_state_matters(steps in prop::collection::vec((0u8..3, 0u8..4, prop::collection::vec(1u8..20, 0..5)), 0..30)) {
         let services = ["a", "b", "c"];
         let mut walked = Model::new(node());
-        let mut last: BTreeMap<String, EndpointSlice> = BTreeMap::new();
+        let mut last: BTreeMap<String, Slice> = BTreeMap::new();
         for name in services {
             let mut object = web();
             object.metadata.name = Some(name.to_owned());
@@ -356,7 +396,7 @@ proptest! {
         for (service, number, hosts) in steps {
             let name = format!("slice-{number}");
             if hosts.is_empty() {
-                walked.remove_slice("shop", &name);
+                walked.remove_slice(&Origin::local("shop", &name));
                 last.remove(&name);
                 continue;
             }
@@ -561,8 +601,12 @@ fn each_family_of_a_service_has_a_list() {
         "web",
         json!([{"addresses": ["10.42.0.5"]}]),
     ));
-    let mut six = slice("web-6", "web", json!([{"addresses": ["fd00:42::5"]}]));
-    "IPv6".clone_into(&mut six.address_type);
+    let six = slice_of_type(
+        "IPv6",
+        "web-6",
+        "web",
+        json!([{"addresses": ["fd00:42::5"]}]),
+    );
     assert_eq!(
         text(&model.upsert_slice(&six)),
         [
@@ -669,7 +713,7 @@ fn sctp_is_served_for_services_and_host_ports() {
         json!({"clusterIPs": ["10.96.0.9"], "ports": ports}),
     ));
     let mut endpoints = slice("web-1", "web", json!([{"addresses": ["10.42.0.7"]}]));
-    endpoints.ports.as_mut().unwrap()[0].protocol = Some("SCTP".to_owned());
+    endpoints.set_ports([(Some("http"), Some("SCTP"), Some(8080))].into_iter());
     assert_eq!(
         text(&model.upsert_slice(&endpoints)),
         ["set shop/web:http SCTP at 10.96.0.9:80 to [10.42.0.7:8080]"]
@@ -738,7 +782,7 @@ fn local_addresses_are_reported_once() {
     );
     assert_eq!(model.local().collect::<Vec<_>>(), [five, six]);
     assert_eq!(
-        local(&model.remove_slice("shop", "web-1")),
+        local(&model.remove_slice(&Origin::local("shop", "web-1"))),
         [(six, false)],
         "the other is in the second slice"
     );
@@ -871,9 +915,9 @@ fn a_namespace_that_exceeds_its_entries_loses_its_largest_service_until_there_is
 
     // One backend is one entry too many.
     let mut backend = slice("s0-1", "s0", json!([{"addresses": ["10.42.0.7"]}]));
-    backend.ports.as_mut().unwrap()[0].name = Some("p1".to_owned());
+    backend.set_ports([(Some("p1"), None, Some(8080))].into_iter());
     assert_eq!(model.upsert_slice(&backend).problems[0].object.name, "s0");
-    model.remove_slice("shop", "s0-1");
+    model.remove_slice(&Origin::local("shop", "s0-1"));
     assert_eq!(names(&model), all);
 }
 

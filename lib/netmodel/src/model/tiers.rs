@@ -10,9 +10,9 @@ use skep_balancing::{BACKUP, Prefer};
 use super::{Model, Outcome, backends_of, local_backends};
 use crate::adjust::Overlay;
 use crate::backups::{BACKUP_USERS_MAX, Backups};
+use crate::candidates::Candidates;
 use crate::census::{Areas, Census, NodeId};
 use crate::service::Port;
-use crate::slice::Slice;
 use crate::tiers::{BackendTier, Member, Rank, Tiers};
 use crate::traffic::{Hints, Locality, Policy};
 use crate::{Backend, BackendState, Cause, ObjectName, Problem, Protocol, ServiceSpec};
@@ -30,7 +30,7 @@ pub(super) struct Tiering {
 pub(super) struct TierContext<'a> {
     census: &'a Census,
     node: &'a str,
-    pub(super) backup: &'a [(String, Slice)],
+    pub(super) backup: &'a [Candidates],
 }
 
 /// How the endpoints of a spec become members of its tiers. It depends on all of them.
@@ -119,7 +119,7 @@ impl Model {
 
 impl TierContext<'_> {
     /// The local backends that the health check for load balancers counts.
-    pub(super) fn local_backends(self, port: &Port, own: &[(String, Slice)]) -> Vec<IpAddr> {
+    pub(super) fn local_backends(self, port: &Port, own: &[Candidates]) -> Vec<IpAddr> {
         let uses_own = self.backup.is_empty() || backends_of(port, own).iter().any(is_ready);
         local_backends(port, if uses_own { own } else { self.backup }).collect()
     }

@@ -9,6 +9,7 @@ use skep_codec::from_value;
 
 use super::*;
 use crate::backups::BACKUP_USERS_MAX;
+use crate::slice::Origin;
 use crate::{
     Adjustments, Census, Model, NodeIdentity, ObjectName, Outcome, ServiceSpec, ZONE,
     weighted_round_robin,
@@ -194,7 +195,7 @@ fn a_backup_serves_only_while_no_backend_is_healthy() {
     model.defer(true);
     assert!(
         model
-            .remove_slice("a", "spare")
+            .remove_slice(&Origin::local("a", "spare"))
             .deferred
             .contains(&ObjectName::new("a", "web"))
     );

@@ -1,7 +1,10 @@
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::json;
 use skep_codec::from_value;
+use skep_netmodel::slice::{SERVICE_NAME, Slice, TRIGGER_TIME};
 use skep_netmodel::{Model, NodeIdentity, Nodes, PolicyModel};
 
+use super::slice::{decode_slice, slice_entry};
 use super::*;
 
 const NODE: &str = "here";
@@ -12,6 +15,10 @@ fn restored<K: Streamed>(object: &K) -> K {
         NODE,
     )
     .unwrap()
+}
+
+fn restored_slice(slice: &EndpointSlice) -> Slice {
+    decode_slice(&slice_entry(slice)).unwrap()
 }
 
 fn service(annotations: serde_json::Value, spec: serde_json::Value) -> Service {
@@ -116,7 +123,7 @@ fn restored_services_and_slices_give_the_same_tables() {
         "service.skep.io/removed-backends": "reset",
     });
     for service in [service(json!({}), plain), service(annotations, balanced)] {
-        let tables = |service: &Service, slices: &[EndpointSlice]| {
+        let tables = |service: &Service, slices: &[Slice]| {
             let mut model = Model::new(NodeIdentity {
                 name: NODE.into(),
                 zone: Some("a".into()),
@@ -133,10 +140,10 @@ fn restored_services_and_slices_give_the_same_tables() {
                 health,
             )
         };
-        let expected = tables(&service, &slices);
+        let expected = tables(&service, &slices.each_ref().map(Slice::decode));
         assert!(expected.0.iter().all(|spec| !spec.backends.is_empty()) && expected.0.len() >= 2);
         assert_eq!(
-            tables(&restored(&service), &slices.each_ref().map(restored)),
+            tables(&restored(&service), &slices.each_ref().map(restored_slice)),
             expected
         );
     }
@@ -153,10 +160,33 @@ fn a_write_that_changes_no_traffic_changes_no_entry() {
         "2026-01-01T00:00:00.000001Z".to_owned(),
     );
     assert_eq!(
-        later.entry().hash,
-        slice("IPv4", json!([ready])).entry().hash
+        slice_entry(&later).hash,
+        slice_entry(&slice("IPv4", json!([ready]))).hash
     );
-    assert_eq!(restored(&later).annotations(), later.annotations());
+    let triggered_at = restored_slice(&later).triggered_at.unwrap();
+    assert_eq!(triggered_at.to_string(), later.annotations()[TRIGGER_TIME]);
+}
+
+#[test]
+fn the_stream_and_the_api_give_the_same_endpoints() {
+    let endpoints = json!([
+        {"addresses": ["10.42.0.1", "10.42.0.2", "bad"], "hostname": "db-0"},
+        {"addresses": ["example.org"], "hostname": "", "hints": {"forZones": [{"name": "a"}]}},
+        {"addresses": ["fd00::1"], "conditions": {"ready": false, "terminating": true}},
+        {"addresses": []},
+    ]);
+    for address_type in ["IPv4", "IPv6", "FQDN"] {
+        let mut object = slice(address_type, endpoints.clone());
+        let weights = "10.42.0.1=7".to_owned();
+        object
+            .annotations_mut()
+            .insert(skep_netmodel::WEIGHTS.to_owned(), weights);
+
+        let mut restored = restored_slice(&object);
+        restored.metadata.uid = None;
+        restored.metadata.resource_version = None;
+        assert_eq!(restored, Slice::decode(&object));
+    }
 }
 
 #[test]
@@ -240,7 +270,7 @@ fn fields_that_admission_did_not_check_are_bounded() {
         "FQDN",
         json!([{"addresses": [long], "hostname": long, "hints": {"forZones": [{"name": long}]}}]),
     );
-    for value in [service.value(), slice.value()] {
+    for value in [service.value(), slice_entry(&slice).value] {
         assert!(!String::from_utf8_lossy(&value.unwrap()).contains(&long));
     }
 }

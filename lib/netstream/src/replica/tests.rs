@@ -148,3 +148,33 @@ fn an_update_with_another_digest_changes_nothing_and_asks_for_a_snapshot() {
     assert_eq!(replica.position(), (0, 0));
     assert_eq!(read(&mut replica.reader(&[Kind::Node]).items()).0, "[+a]");
 }
+
+#[test]
+fn a_changed_slice_is_decoded_once_and_not_kept() {
+    let replica = Replica::new("a");
+    let mut readers = [replica.slices(), replica.slices()];
+    let mut next = |reader: usize| readers[reader].next().now_or_never().unwrap().unwrap();
+    replica.load(&[], true);
+    for reader in [0, 0, 1, 1] {
+        assert!(matches!(next(reader), Event::Init | Event::InitDone));
+    }
+    let change = |service: &str| {
+        let value = crate::v1::Slice {
+            service: service.to_owned(),
+            ..Default::default()
+        };
+        let key = Key::new(Kind::Slice, ObjectName::new("n", "s"));
+        replica.load(&[key.entry(Some(value.encode_to_vec().into()), 1)], false);
+    };
+
+    // The second reader is slow, and must not get the version that the first has decoded.
+    change("old");
+    next(0);
+    change("new");
+    let (Event::Apply(first), Event::Apply(second)) = (next(0), next(1)) else {
+        panic!("both readers see the change");
+    };
+    assert_eq!(second.service.as_deref(), Some("new"));
+    assert!(Arc::ptr_eq(&first, &second));
+    assert_eq!(Arc::strong_count(&first), 2);
+}

@@ -6,12 +6,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::{Deserialize, Serialize};
-use skep_netmodel::ObjectName;
 
-use super::object::{Records, Slice, service_of};
+use serde::{Deserialize, Serialize};
+use skep_netmodel::{ObjectName, slice};
+
+use super::object::{Records, Slice};
 
 /// A change to the cluster's names.
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,17 +33,17 @@ impl Change {
     #[must_use]
     pub fn service(service: &Service) -> Self {
         Self(Kind::Service(
-            name_of(&service.metadata),
+            ObjectName::of(&service.metadata),
             Arc::new(Records::of(service)),
         ))
     }
 
     /// Adds or updates an EndpointSlice.
     #[must_use]
-    pub fn slice(slice: &EndpointSlice) -> Self {
-        let name = name_of(&slice.metadata);
-        Self(match service_of(slice) {
-            Some(service) => Kind::Slice(name, service.to_owned(), Arc::new(Slice::of(slice))),
+    pub fn slice(slice: &slice::Slice) -> Self {
+        let name = ObjectName::of(&slice.metadata);
+        Self(match &slice.service {
+            Some(service) => Kind::Slice(name, service.clone(), Arc::new(Slice::of(slice))),
             None => Kind::RemoveSlice(name),
         })
     }
@@ -78,11 +77,4 @@ impl Change {
     pub fn complete() -> Self {
         Self(Kind::Complete)
     }
-}
-
-fn name_of(metadata: &ObjectMeta) -> ObjectName {
-    ObjectName::new(
-        metadata.namespace.as_deref().unwrap_or_default(),
-        metadata.name.as_deref().unwrap_or_default(),
-    )
 }

@@ -4,11 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde::{Deserialize, Serialize};
-
-/// The label that names the Service of a slice.
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
+use skep_netmodel::slice::{self, AddressType};
 
 /// The records of a Service without its endpoints.
 #[derive(Debug, Serialize, Deserialize)]
@@ -95,52 +92,33 @@ impl Port {
     }
 }
 
-/// The Service that a slice belongs to.
-pub(super) fn service_of(slice: &EndpointSlice) -> Option<&str> {
-    slice
-        .metadata
-        .labels
-        .as_ref()?
-        .get(SERVICE_NAME)
-        .map(String::as_str)
-        .filter(|name| !name.is_empty())
-}
-
 impl Slice {
-    pub(super) fn of(slice: &EndpointSlice) -> Self {
-        let ready = slice.endpoints.iter().flatten().filter(|endpoint| {
-            // A missing condition counts as true. Services can publish endpoints that are not
-            // ready: then they have this condition too.
-            endpoint
-                .conditions
-                .as_ref()
-                .and_then(|conditions| conditions.ready)
-                .unwrap_or(true)
-        });
-        let mut listed =
-            ready.flat_map(|endpoint| endpoint.addresses.iter().map(move |text| (text, endpoint)));
-        if slice.address_type == "FQDN" {
-            let alias = listed.next().map(|(text, _)| text.as_str().into());
+    /// Selects what CoreDNS publishes: all addresses of the ready endpoints. That includes pods
+    /// that are not ready if their Service has `publishNotReadyAddresses`.
+    pub(super) fn of(slice: &slice::Slice) -> Self {
+        // A name has only one CNAME record.
+        if slice.address_type() == Some(AddressType::Fqdn) {
+            let first = slice.ready().next();
             return Self {
                 endpoints: Vec::new(),
                 ports: Vec::new(),
-                alias,
+                alias: first.map(|endpoint| endpoint.address.to_string().into()),
             };
         }
-        let endpoints = listed.filter_map(|(text, endpoint)| {
-            let hostname = endpoint
-                .hostname
-                .as_deref()
-                .filter(|hostname| !hostname.is_empty());
-            let hostname = hostname.map(|hostname| hostname.to_ascii_lowercase().into());
-            Some(Endpoint {
-                address: text.parse().ok()?,
-                hostname,
+
+        let endpoints = slice.ready().flat_map(|endpoint| {
+            let hostname = endpoint.hostname.as_deref();
+            endpoint.ips().map(move |address| Endpoint {
+                address,
+                hostname: hostname.map(|name| name.to_ascii_lowercase().into()),
             })
         });
-        let ports = slice.ports.iter().flatten();
-        let ports = ports.filter_map(|port| {
-            Port::new(port.name.as_deref(), port.protocol.as_deref(), port.port?)
+        let ports = slice.published_ports().iter().filter_map(|port| {
+            Port::new(
+                Some(&port.name),
+                Some(port.protocol.name()),
+                port.number.into(),
+            )
         });
         Self {
             endpoints: endpoints.collect(),

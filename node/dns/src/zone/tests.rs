@@ -2,7 +2,6 @@
 
 use hickory_proto::rr::RecordType;
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::{Value, json};
 
 use super::*;
@@ -20,7 +19,7 @@ fn slice(
     family: &str,
     endpoints: &Value,
     ports: &Value,
-) -> EndpointSlice {
+) -> skep_netmodel::slice::Slice {
     let labels = json!({"kubernetes.io/service-name": service});
     let metadata =
         json!({"namespace": "shop", "name": format!("{service}-{number}"), "labels": labels});
@@ -400,4 +399,26 @@ fn a_huge_headless_service_is_answered_in_part() {
     };
     assert_eq!(named(DNS_ENDPOINTS_MAX - 1), address(DNS_ENDPOINTS_MAX - 1));
     assert_eq!(named(DNS_ENDPOINTS_MAX), "no name");
+}
+
+#[test]
+fn all_addresses_of_ready_endpoints_are_published_once() {
+    let mut zone = Zone::new("cluster.local.".parse().unwrap(), Vec::new());
+    let headless = json!({"clusterIP": "None"});
+    zone.apply(Change::service(&service("shop", "db", &headless)));
+    let draining = json!({"ready": false, "serving": true, "terminating": true});
+    let endpoints = json!([
+        {"addresses": ["10.42.0.1", "invalid", "10.42.0.2"]},
+        {"addresses": ["10.42.0.3"], "conditions": draining},
+    ]);
+    for number in [1, 2] {
+        let mut slice = slice("db", number, "IPv4", &endpoints, &json!([]));
+        slice.skips_proxy = true;
+        zone.apply(Change::slice(&slice));
+    }
+    zone.apply(Change::complete());
+
+    let answer = ask(&zone, "db.shop.svc A");
+    let counts = ["10.42.0.1", "10.42.0.2", "10.42.0.3"].map(|ip| answer.matches(ip).count());
+    assert_eq!(counts, [1, 1, 0], "{answer}");
 }

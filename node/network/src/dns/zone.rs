@@ -7,12 +7,12 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::runtime::watcher::Event;
 use kube::{Resource, ResourceExt as _};
 use skep_dns::Change;
 use skep_informer::Events;
 use skep_netmodel::ObjectName;
+use skep_netmodel::slice::Slice;
 
 use crate::quarantine::Quarantine;
 
@@ -26,7 +26,7 @@ struct Listing<K> {
 /// A change for each event. The zone is complete once both kinds have been listed.
 pub(super) fn changes(
     services: Events<Service>,
-    slices: Events<EndpointSlice>,
+    slices: Events<Slice>,
     quarantine: &Quarantine,
 ) -> BoxStream<'static, Change> {
     let services = Listing {

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
+use skep_netmodel::slice::{Origin, Slice};
 use skep_netmodel::{
     Census, Change, Edit, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome,
     PortName, Problem, ServiceSpec,
@@ -18,14 +18,10 @@ use skep_netstream::{Backlog, Mark};
 
 use crate::inputs::Listing;
 
-/// The annotation that says when the change behind this version of an EndpointSlice happened.
-const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
-
 /// An event of one of the watches, all pods with host ports, all node addresses, or the zone.
 pub(crate) enum Input {
     Service(Event<Arc<Service>>),
-    Slice(Event<Arc<EndpointSlice>>),
+    Slice(Event<Arc<Slice>>),
     HostPorts(BTreeMap<ObjectName, HostPorts>),
     NodeAddresses(Vec<IpAddr>),
     Zone(Option<String>),
@@ -72,7 +68,7 @@ pub(crate) struct ServiceTracker {
     /// For a list in progress only the names are kept, and each object is processed at once.
     /// Keeping all objects would dominate the daemon's memory.
     services: Listing<ObjectName>,
-    slices: Listing<ObjectName>,
+    slices: Listing<Origin>,
     /// Whether the node's host ports are known.
     host_ports_known: bool,
     /// Whether the kernel matches the model, except for `pending`.
@@ -84,7 +80,7 @@ pub(crate) struct ServiceTracker {
     problems: Vec<Problem>,
     health: Vec<(ObjectName, Option<HealthCheck>)>,
     /// For each EndpointSlice, the time of its last change.
-    triggers: HashMap<ObjectName, Timestamp>,
+    triggers: HashMap<Origin, Timestamp>,
     /// For each Service, the time of its oldest change that is not written yet.
     unwritten: HashMap<ObjectName, Timestamp>,
     /// The same for the Services that have had their turn.
@@ -199,23 +195,23 @@ impl ServiceTracker {
         }
     }
 
-    fn handle_slice(&mut self, event: Event<Arc<EndpointSlice>>) -> Outcome {
+    fn handle_slice(&mut self, event: Event<Arc<Slice>>) -> Outcome {
         match event {
             Event::Apply(slice) => {
                 self.record_trigger_time(&slice);
                 self.model.upsert_slice(&slice)
             }
             Event::Delete(slice) => {
-                let name = name_of(&*slice);
-                self.triggers.remove(&name);
-                self.model.remove_slice(&name.namespace, &name.name)
+                let origin = slice.origin();
+                self.triggers.remove(&origin);
+                self.model.remove_slice(&origin)
             }
             Event::Init => {
                 self.slices.begin();
                 Outcome::default()
             }
             Event::InitApply(slice) => {
-                self.slices.add(name_of(&*slice));
+                self.slices.add(slice.origin());
                 self.model.upsert_slice(&slice)
             }
             Event::InitDone => self.model.retain_slices(&self.slices.end()),
@@ -225,26 +221,18 @@ impl ServiceTracker {
     /// Records when the change behind this version happened. Uses the time in the annotation if it
     /// is finer than a second, otherwise the current time. Changes from before this daemon's start
     /// are not measured.
-    fn record_trigger_time(&mut self, slice: &EndpointSlice) {
-        let noted = slice
-            .annotations()
-            .get(TRIGGER_TIME)
-            .and_then(|text| text.parse::<Timestamp>().ok());
-        let time = noted
+    fn record_trigger_time(&mut self, slice: &Slice) {
+        let time = slice
+            .triggered_at
             .filter(|time| time.subsec_nanosecond() != 0)
             .unwrap_or_else(Timestamp::now);
         if time < self.started {
             return;
         }
-        if self.triggers.insert(name_of(slice), time) != Some(time)
-            && let Some(service) = slice.labels().get(SERVICE_NAME)
+        if self.triggers.insert(slice.origin(), time) != Some(time)
+            && let Some(service) = slice.service_name()
         {
-            self.unwritten
-                .entry(ObjectName::new(
-                    slice.namespace().unwrap_or_default(),
-                    service,
-                ))
-                .or_insert(time);
+            self.unwritten.entry(service).or_insert(time);
         }
     }
 
@@ -324,7 +312,7 @@ fn service_of(input: &Input) -> Option<(&String, &String)> {
             .metadata
             .namespace
             .as_ref()
-            .zip(slice.labels().get(SERVICE_NAME)),
+            .zip(slice.service.as_ref()),
         _ => None,
     }
 }
@@ -335,6 +323,8 @@ fn name_of(object: &impl ResourceExt) -> ObjectName {
 
 #[cfg(test)]
 mod tests {
+    use skep_netmodel::slice::TRIGGER_TIME;
+
     use super::*;
 
     fn service(name: &str) -> Arc<Service> {
@@ -346,7 +336,7 @@ mod tests {
         skep_codec::from_value(json).unwrap()
     }
 
-    fn slice(service: &str, address: &str, trigger: &str) -> Arc<EndpointSlice> {
+    fn slice(service: &str, address: &str, trigger: &str) -> Arc<Slice> {
         let json = serde_json::json!({
             "metadata": {
                 "name": format!("{service}-x"),

@@ -262,7 +262,11 @@ impl Finder<'_> {
                     self.fail(refused("no_backend", name), causes(self.cx, name).await);
                     return Ok(());
                 }
-                self.written.choose_port(ports);
+                let ports = ports.into_iter().map(|port| {
+                    let name = Some(port.name).filter(|name| !name.is_empty());
+                    (name, port.number.into(), Some(port.protocol.to_string()))
+                });
+                self.written.choose_port(ports.collect());
                 self.set_addresses(addresses)?;
             }
             _ => self.set_name(name),

@@ -4,9 +4,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::Result;
 use k8s_openapi::api::core::v1::{Pod, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
+use skep_netmodel::slice::{Endpoint, Port, SERVICE_NAME, Slice};
 use skep_observe::{Resolution, v1};
 use skep_resolvconf::{NodeDns, ResolvConf};
 
@@ -33,10 +33,10 @@ pub(super) enum Records {
     ClusterIps(Vec<IpAddr>),
     /// Without the final dot.
     Alias(String),
-    /// The ready endpoints. A port has a name, a number and a protocol.
+    /// The ready endpoints.
     Headless {
         addresses: Vec<IpAddr>,
-        ports: Vec<(Option<String>, i32, Option<String>)>,
+        ports: Vec<Port>,
     },
 }
 
@@ -312,31 +312,18 @@ impl Records {
                 },
             );
         }
-        let own = ListParams::default().labels(&format!("kubernetes.io/service-name={name}"));
-        let slices = Api::<EndpointSlice>::namespaced(api, namespace)
+        let own = ListParams::default().labels(&format!("{SERVICE_NAME}={name}"));
+        let slices = Api::<Slice>::namespaced(api, namespace)
             .list(&own)
             .await?
             .items;
         let ready = slices
             .iter()
-            .flat_map(|slice| slice.endpoints.iter().flatten())
-            .filter(|it| {
-                it.conditions
-                    .as_ref()
-                    .is_none_or(|is| is.ready != Some(false))
-                    && (hostname.is_none() || it.hostname.as_deref() == hostname)
-            });
-        let addresses = ready
-            .filter_map(|it| it.addresses.first()?.parse().ok())
-            .collect();
-        let ports = slices
-            .into_iter()
-            .flat_map(|slice| slice.ports.unwrap_or_default());
+            .flat_map(Slice::ready)
+            .filter(|it| hostname.is_none() || it.hostname.as_deref() == hostname);
         Ok(Self::Headless {
-            addresses,
-            ports: ports
-                .filter_map(|it| Some((it.name, it.port?, it.protocol)))
-                .collect(),
+            addresses: ready.flat_map(Endpoint::ips).collect(),
+            ports: slices.iter().flat_map(Slice::ports).cloned().collect(),
         })
     }
 }

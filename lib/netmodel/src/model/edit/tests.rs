@@ -1,7 +1,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use proptest::prelude::*;
 use proptest::sample::select;
 use serde_json::{Value, json};
@@ -9,6 +8,7 @@ use skep_balancing::{BACKUP, PREFER};
 use skep_codec::from_value;
 
 use super::*;
+use crate::slice::{Origin, Slice};
 use crate::{Adjustments, Census, Ejection, NodeIdentity, WEIGHTS, ZONE};
 
 /// The Service `web`, with slow start, on node 0 of `nodes` in the zones a and b.
@@ -68,12 +68,7 @@ fn end(v6: bool, net: u8, host: u8) -> SocketAddr {
 }
 
 /// Its first endpoint has three times the weight.
-fn slice(
-    service: &str,
-    number: u8,
-    port: &str,
-    endpoints: impl Iterator<Item = Value>,
-) -> EndpointSlice {
+fn slice(service: &str, number: u8, port: &str, endpoints: impl Iterator<Item = Value>) -> Slice {
     let endpoints = Vec::from_iter(endpoints);
     let first = endpoints
         .first()
@@ -226,12 +221,12 @@ proptest! {
             let endpoints = endpoints.into_iter().map(|(host, node, traits)| endpoint(end(v6, 1, host), node, traits));
             let service = if action % 3 == 0 { "spare" } else { "web" };
             let mut slice = slice(service, number, if action % 4 == 0 { "dns" } else { "http" }, endpoints);
-            slice.metadata.labels.take_if(|_| action == 1);
+            slice.service.take_if(|_| action == 1);
             models[1].summaries.clear();
             let [mut edited, full] = models.each_mut().map(|model| {
                 model.defer(action > 11);
                 match action {
-                    2 => model.remove_slice("a", &number.to_string()),
+                    2 => model.remove_slice(&Origin::local("a", &number.to_string())),
                     3 => model.replace_zone(Some(["a", "b"][usize::from(number % 2)].to_owned())),
                     _ => model.upsert_slice(&slice),
                 }

@@ -1,0 +1,73 @@
+//! Keeps the API's EndpointSlice type out of code that only reads backends (ADR 369).
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+
+use crate::paths;
+use crate::shell::read;
+
+/// The files and directories that may name the type.
+const ALLOWED: &[&str] = &[
+    // The decoder, and the network stream's encoding.
+    "lib/netmodel/src/slice.rs",
+    "lib/netstream/src/object/slice.rs",
+    // These validate, store or write slices.
+    "control/apiserver/src/admission/field_limits.rs",
+    "control/apiserver/src/controller/peers.rs",
+    "control/controllers/src/endpointslice/",
+    "control/controllers/src/gateway/caches.rs",
+    "control/controllers/src/gateway/exposure.rs",
+    "control/controllers/src/gateway/write.rs",
+    "control/registry/",
+    "control/schema/src/facts.rs",
+    "lib/codec/src/kinds.rs",
+    "lib/kubernetes/src/decoders.rs",
+    "cli/lab/",
+    // These get slices from a cache or a watch, and pass them on to one of the first two.
+    "control/apiserver/src/admission/addresses.rs",
+    "control/apiserver/src/extension/endpoint.rs",
+    "control/controllers/src/scaletozero/run.rs",
+    "control/netserver/src/history.rs",
+    "control/netserver/src/record.rs",
+    "lib/netstream/src/fallback.rs",
+];
+
+/// Fails if other product code imports from `discovery.k8s.io`.
+pub(crate) fn check() -> Result<()> {
+    let mut grep = Command::new("git");
+    grep.current_dir(paths::root());
+    grep.args([
+        "grep",
+        "--untracked",
+        "-lE",
+        "discovery::(v1|[{])",
+        "--",
+        "*.rs",
+    ]);
+
+    let files = read(&mut grep)?;
+    let readers = Vec::from_iter(files.lines().filter(|file| !is_allowed(file)));
+    ensure!(
+        readers.is_empty(),
+        "read skep_netmodel::slice::Slice instead of EndpointSlice in {}",
+        readers.join(", ")
+    );
+    Ok(())
+}
+
+fn is_allowed(file: &str) -> bool {
+    let is_test = file.split(['/', '.']).any(|part| part == "tests");
+    is_test || ALLOWED.iter().any(|allowed| file.starts_with(allowed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_other_code_reads_the_api_type() {
+        assert!(!is_allowed("node/ingress/src/endpoints.rs"));
+        check().unwrap();
+    }
+}
