@@ -16,6 +16,12 @@ fn main() -> std::io::Result<()> {
         "Counter.unavailable",
         "#[serde(skip_serializing_if = \"String::is_empty\")]",
     );
+    build = build
+        .btree_map(".skep.inspect.v1.Service.properties")
+        .field_attribute(
+            ".skep.inspect.v1.Service.properties",
+            "#[serde(flatten, deserialize_with = \"crate::properties::deserialize\")]",
+        );
     // JSON keeps the names that older nodes and CLIs use.
     for (field, name) in [
         ("Endpoint.interface", "link"),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::Service as ServiceObject;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use skep_abi::{BACKENDS, NAMES, SVC};
+use skep_abi::{BACKENDS, Map as _, NAMES, SVC};
 use skep_benchmark::Unit;
 use skep_bpf::Datapath;
 use skep_guard::Netns;
@@ -38,7 +38,7 @@ const RULE_BYTES: u64 = 2_048;
 const SLOW: Duration = Duration::from_secs(2);
 /// The maps whose size depends on the Services. Those of flows do not count, and neither does the
 /// peers' connection tracking.
-const SERVICE_MAPS: [&str; 3] = [SVC.name, BACKENDS.name, NAMES.name];
+const SERVICE_MAPS: [&str; 3] = [SVC::SPEC.name, BACKENDS::SPEC.name, NAMES::SPEC.name];
 /// Timeout for small rule sets.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
 

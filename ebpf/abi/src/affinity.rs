@@ -1,6 +1,18 @@
 //! Session affinity: the last backend of each client.
 
-use crate::{Be16, Ip};
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{Be16, Ip, Sealed};
+
+maps! {
+    mod affinity;
+
+    /// Backends by client, for services with session affinity.
+    AFFINITY: LruHash<AffinityKey, Sealed<Affinity>> by Programs {
+        entries: 32_768,
+        kept_or_else: Some("clients may get another backend"),
+    }
+}
 
 /// Key of `AFFINITY`.
 #[repr(C)]
@@ -26,4 +38,9 @@ pub struct Affinity {
     pub pad: [u8; 2],
     /// The row of the backend.
     pub row: u32,
+}
+
+layout! {
+    AffinityKey = 20,
+    Affinity = 32,
 }

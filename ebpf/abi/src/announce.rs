@@ -1,6 +1,27 @@
 //! Addresses owned by one node at a time: L2 announcements (ARP, NDP) and egress IPs.
 
-use crate::{Ip, Mac};
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{Ip, Mac, Sealed};
+
+maps! {
+    mod announce;
+
+    /// Addresses for which the node answers ARP and neighbour discovery.
+    ANNOUNCED: Hash<AnnouncedKey, Sealed<Announced>> by Daemon {
+        // One row per address and interface.
+        entries: 16_384,
+        is_in_events: true,
+        kept_or_else: Some("ARP and NDP requests briefly go unanswered"),
+    }
+
+    /// Pods that leave the cluster with an egress address.
+    EGRESS: Hash<Ip, Sealed<Egress>> by Daemon {
+        entries: 65_536,
+        is_in_events: true,
+        kept_or_else: Some("pods briefly use their node's address instead of their egress IP"),
+    }
+}
 
 /// Key of `ANNOUNCED`.
 #[repr(C)]
@@ -34,4 +55,10 @@ pub struct Egress {
     pub addr: Ip,
     /// An address in the pod CIDR of the gateway, if that is another node; else [`Ip::NONE`].
     pub via: Ip,
+}
+
+layout! {
+    AnnouncedKey = 20,
+    Announced = 16,
+    Egress = 32,
 }

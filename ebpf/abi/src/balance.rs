@@ -1,6 +1,41 @@
 //! State of backends that programs write: open connections, and unanswered connection attempts.
 
+use crate::map::maps;
+use crate::plain::layout;
 use crate::{Be16, Ip};
+
+maps! {
+    mod balance;
+
+    /// Open TCP connections of backends, for least connections. A number may be below 0 for a
+    /// while.
+    CONNECTIONS: Hash<BackendKey, i32> by Programs {
+        // Backends that are chosen by their connections, and have clients on this node.
+        entries: 16_384,
+        value_name: "open",
+        kept_or_else: Some("least connections misses open connections for a while"),
+    }
+
+    /// The next position of round robin, by the service's id.
+    ROUND_ROBIN: Hash<u32, u32> by Programs {
+        // Services with round robin that have clients on this node.
+        entries: 16_384,
+        key_name: "service",
+        value_name: "position",
+        former_name: Some("TURNS"),
+    }
+
+    /// Connection attempts that no backend has accepted yet.
+    ATTEMPTS: Array<u32, Attempt> by Programs {
+        entries: 16_384,
+    }
+
+    /// Backends that have accepted no connection for a while, each as a [`BackendKey`].
+    SUSPECTS: RingBuf<(), BackendKey> by Programs {
+        // In bytes: one page of the largest size.
+        entries: 1 << 16,
+    }
+}
 
 /// A TCP backend of a service. Key of `CONNECTIONS`, and element of `SUSPECTS`.
 #[repr(C)]
@@ -38,4 +73,9 @@ pub struct Attempt {
     pub tag: u32,
     /// The low 32 bits of the monotonic clock, in milliseconds.
     pub since_ms: u32,
+}
+
+layout! {
+    BackendKey = 24,
+    Attempt = 8,
 }

@@ -1,6 +1,30 @@
 //! Packet capture, for `skep net capture`.
 
-use crate::Be16;
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{Be16, F_MMAPABLE, SvcKey};
+
+maps! {
+    mod capture;
+
+    /// The settings of the active capture.
+    CAPTURE: Array<u32, Capture> by Programs {
+        entries: 1,
+        flags: F_MMAPABLE,
+    }
+
+    /// The addresses and ports to capture, as a set. Port 0 is any, and the other fields are those
+    /// of [`SvcKey::address`].
+    CAPTURE_FILTER: Hash<SvcKey, u32> by Daemon {
+        entries: 4_096,
+    }
+
+    /// Captured packets, each after a [`crate::PacketHeader`].
+    PACKETS: RingBuf<(), PacketHeader> by Programs {
+        // In bytes: some 650 packets of 1,500 bytes.
+        entries: 1 << 20,
+    }
+}
 
 /// The most bytes of a packet that are captured.
 pub const SNAP_LEN_MAX: usize = 2_048;
@@ -81,4 +105,9 @@ impl TcProgram {
         "overlay_egress",
         "host_wait",
     ];
+}
+
+layout! {
+    Capture = 24,
+    PacketHeader = 32,
 }

@@ -1,7 +1,36 @@
 //! Per-node datapath configuration.
 
 use crate::flags::flags;
-use crate::{CtTimeouts, EndpointFlags, Ip};
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{CtTimeouts, EndpointFlags, InExplain, Ip, Sealed};
+
+maps! {
+    mod config;
+
+    /// Datapath configuration.
+    CONFIG: Array<u32, Config> by Daemon {
+        entries: 1,
+        in_explain: InExplain::Copied,
+    }
+
+    /// The node's own addresses, which serve node ports.
+    NODE_ADDRS: Hash<Ip, Sealed<u32>> by Daemon {
+        // The node's addresses, and those of local pods managed by another CNI.
+        entries: 2_048,
+        is_in_events: true,
+        value_name: "kind",
+    }
+
+    /// The node's external interfaces.
+    INTERFACES: Hash<u32, Sealed<Interface>> by Daemon {
+        entries: 256,
+        flags: 0,
+        is_in_events: true,
+        key_name: "ifindex",
+        former_name: Some("LINKS"),
+    }
+}
 
 flags! {
     /// Flags of [`Config::flags`].
@@ -167,4 +196,9 @@ impl Interface {
     pub const fn addr(&self, v4: bool) -> Ip {
         if v4 { self.v4 } else { self.v6 }
     }
+}
+
+layout! {
+    Config = 288,
+    Interface = 56,
 }

@@ -4,7 +4,51 @@
 //! entry for each of its directions, with the translation.
 
 use crate::flags::{flags, word_union};
-use crate::{Be16, Ip};
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{Be16, F_MMAPABLE, InExplain, Ip, Sealed};
+
+maps! {
+    mod conntrack;
+
+    /// Tracked connections.
+    CONNTRACK: Array<u32, CtRow> by Programs {
+        // One owner may use six sevenths, which is over 200,000 connections.
+        entries: 245_760,
+        flags: F_MMAPABLE,
+        in_explain: InExplain::Copied,
+    }
+
+    /// Their two directions, by tuple.
+    CT_INDEX: Hash<Tuple, Sealed<CtEntry>> by Programs {
+        entries: 2 * CONNTRACK::SPEC.entries,
+        in_explain: InExplain::Copied,
+        // It is large, and `CT_COUNTS` has the number of connections.
+        is_counted: false,
+    }
+
+    /// Their numbers.
+    CT_COUNTS: Array<u32, CtCounts> by Programs {
+        entries: 1,
+        flags: F_MMAPABLE,
+        in_explain: InExplain::Copied,
+    }
+
+    /// Ports of fragmented datagrams, for their later fragments.
+    FRAGMENTS: LruHash<FragmentKey, Sealed<FragmentPorts>> by Programs {
+        entries: 8_192,
+    }
+
+    /// Tuples of the flows that kube-proxy translated before Skep took over, with their source
+    /// address. For a local UDP socket, there is also a key whose source is [`Ip::of_cookie`].
+    INHERITED: Hash<Tuple, Ip> by Daemon {
+        entries: 32_768,
+        // A question is about a new flow.
+        in_explain: InExplain::Empty,
+        is_counted: false,
+        kept_or_else: Some("flows from before the takeover may break"),
+    }
+}
 
 /// [`Tuple::zone`] of connections that NodeNetworkPolicies decide.
 pub const ZONE_NODE: u8 = 1;
@@ -402,4 +446,15 @@ pub struct FragmentPorts {
     pub proto: u16,
     /// 1 if the protocol has ports.
     pub has_ports: u16,
+}
+
+layout! {
+    Tuple = 40,
+    CtEntry = 56,
+    CtRow = 64,
+    CtCounts = 65_544,
+    CtSweep = 20,
+    CtImport = 120,
+    FragmentKey = 36,
+    FragmentPorts = 8,
 }

@@ -1,6 +1,26 @@
 //! Domain names as peers of policies: the addresses that pods have resolved.
 
+use crate::map::maps;
+use crate::plain::layout;
 use crate::{Ip, Name};
+
+maps! {
+    mod domain;
+
+    /// Peer ids of the `domainNames` in policies, by their lower-case text without a final dot.
+    /// Only the DNS server reads it.
+    DOMAINS: Hash<Name, u32> by Daemon {
+        entries: 32_768,
+        value_name: "peer",
+        kept_or_else: Some("answers briefly allow no address"),
+    }
+
+    /// The addresses that pods have got for names in `DOMAINS`. The DNS server writes it.
+    RESOLVED: Hash<ResolvedKey, Resolved> by Daemon {
+        entries: 131_072,
+        kept_or_else: Some("pods must resolve the domain names of their policies again"),
+    }
+}
 
 /// Patterns for which a pod may have resolved one address. A further one replaces the pattern whose
 /// TTL ends first.
@@ -39,4 +59,9 @@ impl Resolved {
         let mask = |expires_s: u32| (u64::from(now_s).wrapping_sub(expires_s.into()) >> 32) as u32;
         core::array::from_fn(|index| self.patterns[index] & mask(self.expires_s[index]))
     }
+}
+
+layout! {
+    ResolvedKey = 20,
+    Resolved = 308,
 }

@@ -1,6 +1,25 @@
 //! Endpoints: local pods, which programs reach without the host stack.
 
 use crate::flags::flags;
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{Ip, Sealed};
+
+maps! {
+    mod endpoint;
+
+    /// Endpoints of this node.
+    ENDPOINTS: Hash<Ip, Sealed<Endpoint>> by Daemon {
+        entries: 4_096,
+        is_in_events: true,
+    }
+
+    /// Network namespaces of the endpoints, for the socket hooks.
+    POD_NETNS: Hash<u64, Sealed<PodNetns>> by Daemon {
+        entries: ENDPOINTS::SPEC.entries,
+        key_name: "netns_cookie",
+    }
+}
 
 /// A MAC address.
 pub type Mac = [u8; 6];
@@ -67,4 +86,9 @@ pub struct PodNetns {
     /// 1 if the socket hooks leave all of the pod's sockets to `pod_egress`; 0 if only
     /// UDP sockets (ADR 298).
     pub is_per_packet: u32,
+}
+
+layout! {
+    Endpoint = 32,
+    PodNetns = 8,
 }

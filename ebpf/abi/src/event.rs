@@ -1,7 +1,36 @@
 //! Flow events, which programs emit while a watcher is active, and the flow history.
 
 use crate::flags::flags;
-use crate::{Be16, Ip, Metric};
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{Be16, Ip, Map as _, Metric};
+
+maps! {
+    mod event;
+
+    /// Event filters of flow watchers.
+    WATCHES: Array<u32, FlowWatch> by Daemon {
+        entries: WATCHES_MAX as u32,
+    }
+
+    /// Flow events, while a watcher is active.
+    FLOW_EVENTS: RingBuf<(), FlowEvent> by Programs {
+        // In bytes: some 13,000 events.
+        entries: 1 << 20,
+    }
+
+    /// The flow history: the last time of each kind of connection, refusal and drop (ADR 322).
+    RECENT: LruHash<RecentKey, Recent> by Programs {
+        entries: 16_384,
+        kept_or_else: Some("the flow history is lost"),
+    }
+
+    /// New entries of `RECENT`, by the hash of their sender: a minute in the high half, and their
+    /// number in the low half.
+    RECENT_RATES: Array<u32, u32> by Programs {
+        entries: 4_096,
+    }
+}
 
 flags! {
     /// What happened to a flow. An event has exactly one of these flags.
@@ -136,7 +165,7 @@ pub const RECENT_PER_MINUTE_MAX: u32 = 1_024;
 
 /// The row of `RECENT_RATES` that has the end of the last minute in which a forwarded flow was not
 /// kept, in minutes of the monotonic clock; 0 if there was none.
-pub const RECENT_GAP_ROW: u32 = crate::size::RECENT_RATES as u32 - 1;
+pub const RECENT_GAP_ROW: u32 = RECENT_RATES::SPEC.entries - 1;
 
 /// A row of `WATCHES`: a watcher's event filter.
 #[repr(C)]
@@ -170,4 +199,11 @@ pub fn reason_name(reason: u32) -> &'static str {
             .find(|metric| **metric as u32 == reason)
             .map_or("", |metric| metric.name()),
     }
+}
+
+layout! {
+    FlowEvent = 72,
+    FlowWatch = 112,
+    RecentKey = 48,
+    Recent = 16,
 }

@@ -5,6 +5,7 @@ use core::hash::{Hash, Hasher};
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::Ip4;
+use crate::plain::layout;
 
 /// The third word of an IPv4-mapped address, after two of zeros.
 const MAPPED: u32 = u32::from_ne_bytes([0, 0, 0xff, 0xff]);
@@ -215,4 +216,8 @@ mod tests {
             !many("10.0.0.1") && !many("223.255.255.255") && !many("fe80::1") && !many("fd00::1")
         );
     }
+}
+
+layout! {
+    Ip = 16,
 }

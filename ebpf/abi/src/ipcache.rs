@@ -1,7 +1,21 @@
 //! The IP cache: maps cluster prefixes to nodes.
 
-use crate::Ip;
 use crate::flags::flags;
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{Ip, TrieKey};
+
+maps! {
+    mod ipcache;
+
+    /// Cluster prefixes: the node that owns each, and how to reach it.
+    IPCACHE: LpmTrie<PrefixKey, Remote> by Daemon {
+        // Three rows for each node and family, and the CIDRs that an operator lists.
+        entries: 65_536,
+        grows: true,
+        is_in_events: true,
+    }
+}
 
 flags! {
     /// Flags of [`Remote::flags`].
@@ -46,4 +60,13 @@ pub struct Remote {
     pub flags: RemoteFlags,
     /// Id of the node, a key of `NAMES`; 0 is none.
     pub id: u32,
+}
+
+impl TrieKey for PrefixKey {
+    type Data = Ip;
+}
+
+layout! {
+    PrefixKey = 20,
+    Remote = 24,
 }

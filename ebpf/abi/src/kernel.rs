@@ -1,5 +1,23 @@
 //! The kernel's own drops (ADR 345).
 
+use crate::Counter;
+use crate::map::maps;
+use crate::plain::layout;
+
+maps! {
+    mod kernel;
+
+    /// Offsets and drop reasons of the running kernel.
+    KERNEL_LAYOUT: Array<u32, KernelLayout> by Daemon {
+        entries: 1,
+    }
+
+    /// The kernel's own drops, by reason.
+    KERNEL_DROPS: PerCpuArray<u32, Counter> by Programs {
+        entries: KERNEL_REASONS as u32,
+    }
+}
+
 /// [`crate::FlowEvent::reason`] of a drop by the kernel is this plus its row in `KERNEL_DROPS`.
 pub const REASON_KERNEL: u32 = 2_000;
 /// Rows of `KERNEL_DROPS`. A row's index is the running kernel's `skb_drop_reason`.
@@ -50,4 +68,8 @@ impl Default for KernelLayout {
         // SAFETY: all fields are integers.
         unsafe { core::mem::zeroed() }
     }
+}
+
+layout! {
+    KernelLayout = 304,
 }

@@ -1,5 +1,24 @@
 //! Datapath counters: drops by reason, and handled packets and connections.
 
+use crate::map::maps;
+use crate::plain::layout;
+
+maps! {
+    mod metric;
+
+    /// Counters.
+    METRICS: PerCpuArray<u32, Counter> by Programs {
+        entries: Metric::ROWS,
+        kept_or_else: Some("counters start at 0"),
+    }
+
+    /// Debug lines of the programs. The logging library sets its name.
+    AYA_LOGS: RingBuf<(), ()> by Programs {
+        entries: 1 << 17,
+        kept_or_else: Some("debug lines are lost"),
+    }
+}
+
 /// Index into `METRICS`. The numbers are stable; those below 64 are drop reasons.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -240,4 +259,8 @@ pub struct Counter {
     pub packets: u64,
     /// Bytes, where they are known.
     pub bytes: u64,
+}
+
+layout! {
+    Counter = 16,
 }

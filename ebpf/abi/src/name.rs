@@ -1,5 +1,19 @@
 //! Names of ids. The daemon writes them for `skep net`; programs do not read them.
 
+use crate::map::maps;
+use crate::plain::layout;
+
+maps! {
+    mod name;
+
+    /// Names of ids, for `skep net`.
+    NAMES: Hash<NameKey, Name> by Daemon {
+        entries: 32_768,
+        grows: true,
+        kept_or_else: Some("services and pods get new ids"),
+    }
+}
+
 /// Kind of [`NameKey::kind`]: a service port, `namespace/name` or `namespace/name:port`.
 pub const NAME_SERVICE: u32 = 1;
 /// Kind of [`NameKey::kind`]: an endpoint's pod, `namespace/name`.
@@ -58,4 +72,9 @@ impl Default for Name {
             bytes: [0; NAME_LEN_MAX],
         }
     }
+}
+
+layout! {
+    NameKey = 8,
+    Name = 256,
 }

@@ -3,6 +3,8 @@
 use core::cmp::Ordering;
 use core::fmt;
 
+use crate::plain::layout;
+
 /// IANA protocol number of ICMP.
 pub const PROTO_ICMP: u8 = 1;
 /// IANA protocol number of TCP.
@@ -112,4 +114,9 @@ impl fmt::Display for Be16 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.get().fmt(f)
     }
+}
+
+layout! {
+    Ip4 = 4,
+    Be16 = 2,
 }

@@ -1,7 +1,24 @@
 //! Original destinations of translated sockets, which `getpeername` and `recvmsg` report.
 
 use crate::flags::{flags, word_union};
-use crate::{Be16, Ip};
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{Be16, Ip, Sealed};
+
+maps! {
+    mod origin;
+
+    /// The latest translation of a socket.
+    SOCK_ORIGIN: SkStorage<i32, SockOrigin> by Programs {
+        kept_or_else: Some("open sockets show the address of their backend"),
+    }
+
+    /// Earlier translations of UDP sockets.
+    UDP_ORIGIN: LruHash<UdpOriginKey, Sealed<Origin>> by Programs {
+        entries: 16_384,
+        kept_or_else: Some("open sockets may show the address of their backend"),
+    }
+}
 
 /// The discard port (RFC 863). A UDP socket whose service has no backend is connected to this port
 /// of the node, until the daemon reconnects it (ADR 298).
@@ -108,4 +125,10 @@ pub struct Origin {
     pub pad: u16,
     /// The last known row of the backend.
     pub row: u32,
+}
+
+layout! {
+    SockOrigin = 44,
+    UdpOriginKey = 32,
+    Origin = 24,
 }

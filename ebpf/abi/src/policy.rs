@@ -1,6 +1,45 @@
 //! Network policy: identities of pods, address blocks, and the rules that match between them.
 
-use crate::{Be16, Ip};
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{Be16, Ip, Sealed, TrieKey};
+
+maps! {
+    mod policy;
+
+    /// Pods of the cluster, with their identities.
+    IDENTITIES: Hash<Ip, Sealed<Versioned<Peer>>> by Daemon {
+        entries: 32_768,
+        grows: true,
+        is_in_events: true,
+    }
+
+    /// CIDRs that are peers in policies.
+    BLOCKS: LpmTrie<BlockPrefix, Versioned<u32>> by Daemon {
+        entries: 65_536,
+        grows: true,
+        is_in_events: true,
+    }
+
+    /// Rules of policies, by identities and ports.
+    POLICY: LpmTrie<PolicyPrefix, Versioned<PolicyRow>> by Daemon {
+        entries: 1_048_576,
+        grows: true,
+        is_in_events: true,
+    }
+
+    /// The last committed transaction of `IDENTITIES`, `BLOCKS` and `POLICY`.
+    POLICY_VERSION: Array<u32, u64> by Daemon {
+        entries: 1,
+        value_name: "version",
+    }
+
+    /// Generation of the policy.
+    POLICY_STATE: Array<u32, PolicyEpoch> by Daemon {
+        entries: 1,
+        kept_or_else: Some("open connections are evaluated again at the next change of policy"),
+    }
+}
 
 /// Peer of [`PolicyKey::peer`]: every address.
 pub const PEER_ANYONE: u32 = 0;
@@ -228,4 +267,22 @@ pub struct PolicyEpoch {
     pub generation: u32,
     /// Random hash seed, so that no tenant can choose with whom it shares a counter.
     pub seed: u32,
+}
+
+impl TrieKey for PolicyPrefix {
+    type Data = PolicyKey;
+}
+
+impl TrieKey for BlockPrefix {
+    type Data = BlockKey;
+}
+
+layout! {
+    PolicyKey = 12,
+    PolicyPrefix = 16,
+    Versioned<PolicyRow> = 40,
+    Versioned<Peer> = 24,
+    Versioned<u32> = 16,
+    BlockPrefix = 24,
+    PolicyEpoch = 8,
 }

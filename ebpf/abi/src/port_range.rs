@@ -1,6 +1,18 @@
 //! Port ranges of Services. A range leads to the frontend of a listed port (ADR 356).
 
-use crate::{Be16, Ip, SvcKey};
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{Be16, Ip, SvcKey, TrieKey};
+
+maps! {
+    mod port_range;
+
+    /// Blocks of ports that share the frontend of another port.
+    PORT_RANGES: LpmTrie<PortPrefix, RangeTarget> by Services {
+        // Twice what the limits of Services admit. Only used entries take memory.
+        entries: 1 << 21,
+    }
+}
 
 /// Key of `PORT_RANGES` without its prefix length.
 #[repr(C)]
@@ -62,4 +74,13 @@ impl PortPrefix {
         let free_bits = Self::BITS.saturating_sub(self.bits).min(u16::BITS);
         (first.max(1), first | ((1_u32 << free_bits) - 1) as u16)
     }
+}
+
+impl TrieKey for PortPrefix {
+    type Data = PortKey;
+}
+
+layout! {
+    PortPrefix = 24,
+    RangeTarget = 8,
 }

@@ -1,6 +1,19 @@
 //! The MTUs of the node's IPv6 routes, which `bpf_fib_lookup` ignores unless they are locked.
 
-use crate::Ip;
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{Ip, TrieKey};
+
+maps! {
+    mod route;
+
+    /// IPv6 routes that have an MTU, and the more specific ones that override them.
+    ROUTE_MTU: LpmTrie<RoutePrefix, u32> by Daemon {
+        entries: 65_536,
+        is_in_events: true,
+        value_name: "mtu",
+    }
+}
 
 /// A route, as far as `bpf_fib_lookup` reveals it.
 #[repr(C)]
@@ -31,4 +44,13 @@ impl RouteKey {
     pub const NEXT_HOP_BITS: u32 = 32 + 32 + 128;
     /// Prefix length of a whole key, for lookups.
     pub const BITS: u32 = Self::NEXT_HOP_BITS + 128;
+}
+
+impl TrieKey for RoutePrefix {
+    type Data = RouteKey;
+}
+
+layout! {
+    RouteKey = 40,
+    RoutePrefix = 44,
 }

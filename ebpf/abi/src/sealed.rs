@@ -3,6 +3,20 @@
 //! The kernel reuses a replaced or deleted element at once, while a program may still read it. The
 //! program then sees the value of another key, or parts of two values.
 
+use crate::map::maps;
+use crate::{F_MMAPABLE, Plain};
+
+maps! {
+    mod sealed;
+
+    /// The daemon's writes to sealed maps: those begun in the high half, those in progress in the
+    /// low half. A lookup may miss a key that is being replaced, and is then repeated.
+    WRITES: Array<u32, u64> by Daemon {
+        entries: 1,
+        flags: F_MMAPABLE,
+    }
+}
+
 /// A value and its seal.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default)]
@@ -12,6 +26,23 @@ pub struct Sealed<V> {
     /// A checksum of key and value, low word first. Zero matches anything, so that `bpftool` can
     /// write entries.
     pub seal: [u32; 2],
+}
+
+impl<V: Plain> Sealed<V> {
+    /// Seals a value.
+    ///
+    /// # Panics
+    /// The key or the value is not aligned to 4 bytes, unlike those of all sealed maps.
+    pub fn new<K: Plain>(key: &K, value: V) -> Self {
+        assert!(align_of::<K>() >= 4 && align_of::<V>() >= 4);
+        let mut element = Self {
+            value,
+            seal: [0; 2],
+        };
+        // SAFETY: the alignment was checked, and plain old data has no padding.
+        unsafe { element.seal(key) };
+        element
+    }
 }
 
 impl<V: Copy> Sealed<V> {

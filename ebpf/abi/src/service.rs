@@ -1,7 +1,42 @@
 //! The load-balancer tables: services in a hash, their backends in ranges of an array.
 
 use crate::flags::flags;
-use crate::{Be16, Ip};
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{Be16, F_MMAPABLE, Ip, Sealed, TrieKey};
+
+maps! {
+    mod service;
+
+    /// Services, by address and port.
+    SVC: Hash<SvcKey, Sealed<Svc>> by Daemon {
+        entries: 32_768,
+        grows: true,
+        is_in_events: true,
+    }
+
+    /// Backends. A service has a range of rows.
+    BACKENDS: Array<u32, Backend> by Daemon {
+        entries: 32_768,
+        flags: F_MMAPABLE,
+        grows: true,
+        is_in_events: true,
+    }
+
+    /// Maglev tables, and weighted round-robin schedules. A service has a range of rows.
+    MAGLEV: Array<u32, MaglevRow> by Daemon {
+        // Four slots each: enough for some 60 Services of 25 backends.
+        entries: 65_536,
+        flags: F_MMAPABLE,
+        grows: true,
+        value_name: "slots",
+    }
+
+    /// Client prefixes that may call a service with `loadBalancerSourceRanges`.
+    SOURCES: LpmTrie<SourcePrefix, u32> by Services {
+        entries: 65_536,
+    }
+}
 
 /// Scope of callers outside the cluster (external traffic policy).
 pub const SCOPE_EXTERNAL: u8 = 0;
@@ -223,4 +258,17 @@ impl Source {
     pub const SERVICE_BITS: u32 = 32;
     /// Prefix length of a whole key, for lookups.
     pub const BITS: u32 = Self::SERVICE_BITS + 128;
+}
+
+impl TrieKey for SourcePrefix {
+    type Data = Source;
+}
+
+layout! {
+    SvcKey = 20,
+    Svc = 32,
+    MaglevRow = 8,
+    Backend = 32,
+    Source = 20,
+    SourcePrefix = 24,
 }

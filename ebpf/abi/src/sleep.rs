@@ -1,6 +1,27 @@
 //! Connections that wait for a Service to wake (ADR 353).
 
-use crate::{Ip, Ip4, Svc, SvcFlags, SvcKey, Tuple};
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{F_MMAPABLE, Ip, Ip4, Map as _, Svc, SvcFlags, SvcKey, Tuple};
+
+maps! {
+    mod sleep;
+
+    /// Packets that wait for a service to wake, each after a [`crate::WaitingHeader`].
+    WAITING: RingBuf<(), WaitingHeader> by Programs {
+        // In bytes: some 1,500 SYNs.
+        entries: 1 << 18,
+    }
+
+    /// When each service that scales to zero was last used, in nanoseconds of the monotonic clock.
+    LAST_USED: Array<u32, u64> by Programs {
+        // Services whose ids differ by this number keep each other awake.
+        entries: 1 << 17,
+        flags: F_MMAPABLE,
+        value_name: "time_ns",
+        kept_or_else: Some("Services without an open connection may scale to zero early"),
+    }
+}
 
 /// Bytes of a frame that waits for a Service to wake. A larger or fragmented datagram wakes the
 /// Service, and is lost.
@@ -65,5 +86,9 @@ impl Ip {
 /// The row of a service in `LAST_USED`.
 #[inline(always)]
 pub const fn last_used_row(service: u32) -> u32 {
-    service % crate::size::LAST_USED as u32
+    service % LAST_USED::SPEC.entries
+}
+
+layout! {
+    WaitingHeader = 80,
 }

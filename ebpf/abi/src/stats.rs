@@ -1,5 +1,27 @@
 //! Per-CPU service stats and policy rule hit counters.
 
+use crate::map::maps;
+use crate::plain::layout;
+
+maps! {
+    mod stats;
+
+    /// Service stats, by id.
+    SVC_STATS: PerCpuHash<u32, ServiceStats> by Programs {
+        // Services that have clients on this node.
+        entries: 65_536,
+        key_name: "service",
+        kept_or_else: Some("service stats start at 0"),
+    }
+
+    /// Hit counters of policy rules.
+    POLICY_HITS: PerCpuHash<RuleKey, u64> by Programs {
+        entries: 65_536,
+        value_name: "hits",
+        kept_or_else: Some("policy hit counters start at 0"),
+    }
+}
+
 /// Buckets of [`ServiceStats::latency`].
 pub const LATENCY_BUCKETS: usize = 48;
 
@@ -54,4 +76,9 @@ pub struct RuleKey {
     pub direction: u8,
     /// Zero.
     pub pad: u8,
+}
+
+layout! {
+    ServiceStats = 216,
+    RuleKey = 8,
 }

@@ -1,6 +1,24 @@
 //! Traffic accounting (ADR 344).
 
-use crate::Ip;
+use crate::map::maps;
+use crate::plain::layout;
+use crate::{CONNTRACK, F_MMAPABLE, Ip};
+
+maps! {
+    mod traffic;
+
+    /// Bytes of connections that have ended.
+    TRAFFIC: Hash<TrafficKey, TrafficBytes> by Programs {
+        // Pairs of a client and a server whose connections have ended in the last minute.
+        entries: 32_768,
+    }
+
+    /// Bytes of tracked connections, by their row in `CONNTRACK`.
+    CT_BYTES: Array<u32, TrafficBytes> by Programs {
+        entries: CONNTRACK::SPEC.entries,
+        flags: F_MMAPABLE,
+    }
+}
 
 /// Key of `TRAFFIC`: all connections of a client to a server.
 #[repr(C)]
@@ -57,3 +75,8 @@ impl TrafficKey {
 
 /// The group in [`crate::CtRow::owners`] of clients outside the cluster.
 pub const OWNER_OUTSIDE: u16 = 0;
+
+layout! {
+    TrafficKey = 36,
+    TrafficBytes = 16,
+}

@@ -2,7 +2,7 @@
 //!
 //! A refused SYN and a lost one look the same here: no SYN-ACK follows.
 
-use skep_abi::{Attempt, BackendKey, size};
+use skep_abi::{ATTEMPTS, Attempt, BackendKey, Map as _};
 
 /// A backend is a suspect if it gets a SYN this long after the first one that it did not accept.
 const SUSPECT_AFTER_MS: u32 = 250;
@@ -20,7 +20,7 @@ pub fn attempt_slot(backend: &BackendKey, seed: u32) -> (u32, u32) {
     let rest = u64::from(backend.service) << 16 | u64::from(backend.port.to_ne());
     let hash = (address ^ address >> 32 ^ rest).wrapping_mul(FACTOR);
     (
-        (hash >> 48) as u32 % size::ATTEMPTS as u32,
+        (hash >> 48) as u32 % ATTEMPTS::SPEC.entries,
         (hash >> 16) as u32 | 1,
     )
 }

@@ -4,133 +4,52 @@ use aya_ebpf::btf_maps::{
     Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf, SkStorage,
 };
 use aya_ebpf::macros::btf_map;
-use skep_abi::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockKey,
-    Capture, Config, Counter, CtCounts, CtEntry, CtRow, Egress, Endpoint, F_MMAPABLE,
-    F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey, FragmentPorts, Interface, Ip, KERNEL_REASONS,
-    KernelLayout, MaglevRow, Metric, Origin, PacketHeader, Peer, PodNetns, PolicyEpoch, PolicyKey,
-    PolicyRow, PortKey, RangeTarget, Recent, RecentKey, Remote, Resolved, ResolvedKey, RouteKey,
-    RuleKey, Sealed, ServiceStats, SockOrigin, Source, Svc, SvcKey, TrafficBytes, TrafficKey,
-    Tuple, UdpOriginKey, Versioned, WATCHES_MAX, WaitingHeader, size,
-};
+use skep_abi::{Config, Map, Metric, Sealed, TrieKey};
 
-const NO_PREALLOC: usize = F_NO_PREALLOC as usize;
-const MMAPABLE: usize = F_MMAPABLE as usize;
 /// Lookups of a value that changes meanwhile. Under constant rewrites, one in 50,000 needs two.
 const READS_MAX: u32 = 3;
 
-#[btf_map]
-pub static SVC: HashMap<SvcKey, Sealed<Svc>, { size::SVC }, NO_PREALLOC> = HashMap::new();
-#[btf_map]
-pub static BACKENDS: Array<Backend, { size::BACKENDS }, MMAPABLE> = Array::new();
-#[btf_map]
-pub static MAGLEV: Array<MaglevRow, { size::MAGLEV }, MMAPABLE> = Array::new();
-#[btf_map]
-pub static CONNECTIONS: HashMap<BackendKey, i32, { size::CONNECTIONS }, NO_PREALLOC> =
-    HashMap::new();
-#[btf_map]
-pub static ROUND_ROBIN: HashMap<u32, u32, { size::ROUND_ROBIN }, NO_PREALLOC> = HashMap::new();
-#[btf_map]
-pub static ATTEMPTS: Array<Attempt, { size::ATTEMPTS }> = Array::new();
-#[btf_map]
-pub static SUSPECTS: RingBuf<BackendKey, { size::SUSPECTS }> = RingBuf::new();
-#[btf_map]
-pub static SOURCES: LpmTrie<Source, u32, { size::SOURCES }> = LpmTrie::new();
-#[btf_map]
-pub static PORT_RANGES: LpmTrie<PortKey, RangeTarget, { size::PORT_RANGES }> = LpmTrie::new();
-#[btf_map]
-pub static WAITING: RingBuf<WaitingHeader, { size::WAITING }> = RingBuf::new();
-#[btf_map]
-pub static LAST_USED: Array<u64, { size::LAST_USED }, MMAPABLE> = Array::new();
-#[btf_map]
-pub static SOCK_ORIGIN: SkStorage<SockOrigin> = SkStorage::new();
-#[btf_map]
-pub static UDP_ORIGIN: LruHashMap<UdpOriginKey, Sealed<Origin>, { size::UDP_ORIGIN }> =
-    LruHashMap::new();
-#[btf_map]
-pub static AFFINITY: LruHashMap<AffinityKey, Sealed<Affinity>, { size::AFFINITY }> =
-    LruHashMap::new();
-#[btf_map]
-pub static ENDPOINTS: HashMap<Ip, Sealed<Endpoint>, { size::ENDPOINTS }, NO_PREALLOC> =
-    HashMap::new();
-#[btf_map]
-pub static POD_NETNS: HashMap<u64, Sealed<PodNetns>, { size::ENDPOINTS }, NO_PREALLOC> =
-    HashMap::new();
-#[btf_map]
-pub static IPCACHE: LpmTrie<Ip, Remote, { size::IPCACHE }> = LpmTrie::new();
-#[btf_map]
-pub static NODE_ADDRS: HashMap<Ip, Sealed<u32>, { size::NODE_ADDRS }, NO_PREALLOC> = HashMap::new();
-#[btf_map]
-pub static INTERFACES: HashMap<u32, Sealed<Interface>, { size::INTERFACES }> = HashMap::new();
-#[btf_map]
-pub static ROUTE_MTU: LpmTrie<RouteKey, u32, { size::ROUTE_MTU }> = LpmTrie::new();
-#[btf_map]
-pub static ANNOUNCED: HashMap<AnnouncedKey, Sealed<Announced>, { size::ANNOUNCED }, NO_PREALLOC> =
-    HashMap::new();
-#[btf_map]
-pub static EGRESS: HashMap<Ip, Sealed<Egress>, { size::EGRESS }, NO_PREALLOC> = HashMap::new();
-#[btf_map]
-pub static CONFIG: Array<Config, 1> = Array::new();
-#[btf_map]
-pub static METRICS: PerCpuArray<Counter, { Metric::ROWS as usize }> = PerCpuArray::new();
-#[btf_map]
-pub static IDENTITIES: HashMap<Ip, Sealed<Versioned<Peer>>, { size::IDENTITIES }, NO_PREALLOC> =
-    HashMap::new();
-#[btf_map]
-pub static BLOCKS: LpmTrie<BlockKey, Versioned<u32>, { size::BLOCKS }> = LpmTrie::new();
-#[btf_map]
-pub static POLICY: LpmTrie<PolicyKey, Versioned<PolicyRow>, { size::POLICY }> = LpmTrie::new();
-#[btf_map]
-pub static POLICY_VERSION: Array<u64, 1> = Array::new();
-#[btf_map]
-pub static RESOLVED: HashMap<ResolvedKey, Resolved, { size::RESOLVED }, NO_PREALLOC> =
-    HashMap::new();
-#[btf_map]
-pub static POLICY_STATE: Array<PolicyEpoch, 1> = Array::new();
-#[btf_map]
-pub static FRAGMENTS: LruHashMap<FragmentKey, Sealed<FragmentPorts>, { size::FRAGMENTS }> =
-    LruHashMap::new();
-#[btf_map]
-pub static INHERITED: HashMap<Tuple, Ip, { size::INHERITED }, NO_PREALLOC> = HashMap::new();
-#[btf_map]
-pub static SVC_STATS: PerCpuHashMap<u32, ServiceStats, { size::SVC_STATS }, NO_PREALLOC> =
-    PerCpuHashMap::new();
-#[btf_map]
-pub static TRAFFIC: HashMap<TrafficKey, TrafficBytes, { size::TRAFFIC }, NO_PREALLOC> =
-    HashMap::new();
-#[btf_map]
-pub static CT_BYTES: Array<TrafficBytes, { size::CONNTRACK }, MMAPABLE> = Array::new();
-#[btf_map]
-pub static POLICY_HITS: PerCpuHashMap<RuleKey, u64, { size::POLICY_HITS }, NO_PREALLOC> =
-    PerCpuHashMap::new();
-#[btf_map]
-pub static WATCHES: Array<FlowWatch, { WATCHES_MAX }> = Array::new();
-#[btf_map]
-pub static FLOW_EVENTS: RingBuf<FlowEvent, { size::FLOW_EVENTS }> = RingBuf::new();
-#[btf_map]
-pub static RECENT: LruHashMap<RecentKey, Recent, { size::RECENT }> = LruHashMap::new();
-#[btf_map]
-pub static RECENT_RATES: Array<u32, { size::RECENT_RATES }> = Array::new();
-#[btf_map]
-pub static KERNEL_LAYOUT: Array<KernelLayout, 1> = Array::new();
-#[btf_map]
-pub static KERNEL_DROPS: PerCpuArray<Counter, KERNEL_REASONS> = PerCpuArray::new();
-#[btf_map]
-pub static CAPTURE: Array<Capture, 1, MMAPABLE> = Array::new();
-#[btf_map]
-pub static CAPTURE_FILTER: HashMap<SvcKey, u32, { size::CAPTURE_FILTER }, NO_PREALLOC> =
-    HashMap::new();
-#[btf_map]
-pub static PACKETS: RingBuf<PacketHeader, { size::PACKETS }> = RingBuf::new();
-#[btf_map]
-pub static CONNTRACK: Array<CtRow, { size::CONNTRACK }, MMAPABLE> = Array::new();
-#[btf_map]
-pub static CT_INDEX: HashMap<Tuple, Sealed<CtEntry>, { size::CT_INDEX }, NO_PREALLOC> =
-    HashMap::new();
-#[btf_map]
-pub static CT_COUNTS: Array<CtCounts, 1, MMAPABLE> = Array::new();
-#[btf_map]
-static WRITES: Array<u64, 1, MMAPABLE> = Array::new();
+/// Defines a map from its declaration.
+macro_rules! define {
+    // The logging library defines this one.
+    (AYA_LOGS, $kind:ident, $writer:ident) => {};
+    ($name:ident, SkStorage, $writer:ident) => {
+        #[btf_map]
+        pub static $name: SkStorage<Stored<skep_abi::$name>> = SkStorage::new();
+    };
+    ($name:ident, Hash, $writer:ident) => {
+        define!($name: HashMap<Key<skep_abi::$name>>);
+    };
+    ($name:ident, LruHash, $writer:ident) => {
+        define!($name: LruHashMap<Key<skep_abi::$name>>);
+    };
+    ($name:ident, PerCpuHash, $writer:ident) => {
+        define!($name: PerCpuHashMap<Key<skep_abi::$name>>);
+    };
+    // aya adds the prefix length to the key.
+    ($name:ident, LpmTrie, $writer:ident) => {
+        define!($name: LpmTrie<TrieData<skep_abi::$name>>);
+    };
+    // The types of arrays and ring buffers have no parameter for a key.
+    ($name:ident, $kind:ident, $writer:ident) => {
+        define!($name: $kind);
+    };
+    ($name:ident: $type:ident $(<$key:ty>)?) => {
+        #[btf_map]
+        pub static $name: $type<
+            $($key,)?
+            Stored<skep_abi::$name>,
+            { skep_abi::$name::SPEC.entries as usize },
+            { skep_abi::$name::SPEC.flags as usize },
+        > = $type::new();
+    };
+}
+
+type Key<M> = <M as Map>::Key;
+type TrieData<M> = <Key<M> as TrieKey>::Data;
+type Stored<M> = <M as Map>::Stored;
+
+skep_abi::for_each_map!(define);
 
 /// The node's settings.
 #[inline(always)]

@@ -28,11 +28,12 @@ use std::time::{Duration, Instant};
 use nix::fcntl::Flock;
 use parking_lot::{Mutex, RwLock};
 use skep_abi::{
-    ABI_VERSION, BACKENDS, Backend, CONNTRACK, Config, ConfigFlags, CtRow, EndpointFlags, Ip,
-    MAGLEV, MaglevRow, NAME_SERVICE, NAMES, Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
+    ABI_VERSION, BACKENDS, Backend, CONFIG, CONNTRACK, Config, ConfigFlags, ENDPOINTS,
+    EndpointFlags, Ip, MAGLEV, MaglevRow, NAME_SERVICE, NAMES, Name, NameKey, OVERLAY_VNI,
+    ROUND_ROBIN, SVC, SVC_STATS, WRITES,
 };
 use skep_netmodel::{Change, Edit, RemoteSpec, ServiceSpec};
-use skep_tables::{Difference, Full, Limits, Plan, Tables};
+use skep_tables::{Difference, Full, Limits, Order, Plan, Tables};
 
 use crate::datapath::reported::Reports;
 use crate::error::{Context as _, Error};
@@ -298,7 +299,7 @@ impl Datapath {
     fn set_flag(&self, flag: ConfigFlags, on: bool) -> Result<(), Error> {
         let mut state = self.state();
         state.config.flags.set(flag, on);
-        self.inspect().maps.config.put(&0, &state.config)
+        self.inspect().maps[CONFIG].put(&0, &state.config)
     }
 
     /// Backends that services have lost since the last call, for [`Inspector::end_stale_flows`],
@@ -385,16 +386,7 @@ impl Datapath {
             state
                 .removed_backends
                 .extend(plan.removed_backends.iter().map(removed));
-            let mut keys = plan
-                .frontends
-                .iter()
-                .map(|(key, _)| key)
-                .chain(&plan.removed_frontends);
-            state.udp_changed |= keys.any(|key| key.proto == PROTO_UDP);
-            state.udp_changed |= plan
-                .port_ranges
-                .iter()
-                .any(|(block, _)| block.key.proto == PROTO_UDP);
+            state.udp_changed |= plan.affects_udp();
             Ok(plan)
         })?;
         Ok(Applied {
@@ -428,7 +420,7 @@ impl Datapath {
     pub(crate) fn grow(&self, state: &mut State, full: Full) -> Result<(), Error> {
         let start = Instant::now();
         let entries = grow::replace(&self.pins, &self.inspect().maps, full.clone())?;
-        let capacity = self.inspect().maps.names.info()?.max_entries;
+        let capacity = self.inspect().maps[NAMES].capacity()?;
         let needed = state.tables.last_id();
         let names = (needed >= capacity && full.map != NAMES.name).then_some(Full {
             map: NAMES.name,
@@ -524,12 +516,11 @@ impl State {
         let maglev = MappedRows::open(pins, &MAGLEV, true)?;
         let maps = &inspector.maps;
         let limits = Limits {
-            frontends: maps.services.info()?.max_entries,
+            frontends: maps[SVC].capacity()?,
             rows: rows.len(),
             maglev: maglev.len(),
-            sources: maps.sources.info()?.max_entries,
         };
-        let endpoints = maps.endpoints.dump()?.into_iter();
+        let endpoints = maps[ENDPOINTS].dump()?.into_iter();
         let enforced = endpoints
             .map(|(address, endpoint)| (address.into(), endpoint.flags & EndpointFlags::POLICY))
             .collect();
@@ -571,17 +562,16 @@ fn write(state: &mut State, inspector: &Inspector, plan: &Plan) -> Result<(), Er
         kind: NAME_SERVICE,
         id,
     };
-    // The map is a set, so values have no meaning.
-    let sources: Vec<_> = plan.sources.iter().map(|&source| (source, 0)).collect();
+
     // In batches, because each name is padded to 256 bytes.
     for names in plan.names.chunks(1_024) {
-        maps.names.put_all(&Vec::from_iter(
+        maps[NAMES].put_all(&Vec::from_iter(
             names.iter().map(|(id, name)| (key(*id), Name::new(name))),
         ))?;
     }
     // The id may have belonged to another service, whose stats must not carry over.
     for (id, _) in &plan.names {
-        maps.stats.delete(id)?;
+        maps[SVC_STATS].delete(id)?;
     }
     for (base, list) in &plan.rows {
         state.rows.store(*base, list);
@@ -589,21 +579,34 @@ fn write(state: &mut State, inspector: &Inspector, plan: &Plan) -> Result<(), Er
     for (base, table) in &plan.tables {
         state.maglev.store(*base, table);
     }
-    maps.sources.put_all(&sources)?;
-    maps.services.put_all(&plan.frontends)?;
-    maps.port_ranges.put_all(&plan.port_ranges)?;
-    for block in &plan.removed_port_ranges {
-        maps.port_ranges.delete(block)?;
-    }
-    maps.services.delete_all(&plan.removed_frontends)?;
-    for source in &plan.removed_sources {
-        maps.sources.delete(source)?;
-    }
+
+    let put = |order| -> Result<(), Error> {
+        for changes in plan.service_maps_at(order) {
+            maps.raw(changes.map).put_entries(&changes.written)?;
+        }
+        Ok(())
+    };
+    put(Order::BeforeFrontends)?;
+    maps[SVC].put_all(&plan.frontends)?;
+    put(Order::AfterFrontends)?;
+
+    let delete = |order| -> Result<(), Error> {
+        for changes in plan.service_maps_at(order) {
+            for key in &changes.removed {
+                maps.raw(changes.map).delete(key)?;
+            }
+        }
+        Ok(())
+    };
+    delete(Order::AfterFrontends)?;
+    maps[SVC].delete_all(&plan.removed_frontends)?;
+    delete(Order::BeforeFrontends)?;
+
     let unnamed: Vec<_> = plan.removed_names.iter().map(|&id| key(id)).collect();
     for key in unnamed {
-        maps.names.delete(&key)?;
-        maps.stats.delete(&key.id)?;
-        maps.round_robin.delete(&key.id)?;
+        maps[NAMES].delete(&key)?;
+        maps[SVC_STATS].delete(&key.id)?;
+        maps[ROUND_ROBIN].delete(&key.id)?;
     }
     Ok(())
 }
@@ -628,7 +631,7 @@ fn write_config(
             .find(|one| one.is_ipv4() == v4)
             .map_or(Ip::NONE, |&one| one.into())
     };
-    let current = inspector.maps.config.get(&0)?.unwrap_or_default();
+    let current = inspector.maps[CONFIG].get(&0)?.unwrap_or_default();
     let kept = ConfigFlags::CUSTOM_ROUTING
         | ConfigFlags::DEBUG
         | ConfigFlags::EGRESS
@@ -661,7 +664,7 @@ fn write_config(
         secondary_interfaces: current.secondary_interfaces,
         pod_cidrs: current.pod_cidrs,
         route_mtu_min: current.route_mtu_min,
-        ct_rows: MappedRows::<CtRow>::open(&inspector.pins, &CONNTRACK, false)?.len(),
+        ct_rows: MappedRows::open(&inspector.pins, &CONNTRACK, false)?.len(),
         ct_timeouts: options.timeouts.0,
         pods_cgroup: if options.foreign_pods {
             0
@@ -670,6 +673,6 @@ fn write_config(
         },
         ephemeral_ports: probe::ephemeral_ports()?,
     };
-    inspector.maps.config.put(&0, &config)?;
+    inspector.maps[CONFIG].put(&0, &config)?;
     Ok(config)
 }

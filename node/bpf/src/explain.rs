@@ -16,8 +16,8 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicU16;
 
 use skep_abi::{
-    BACKENDS, Backend, Config, ENDPOINTS, Endpoint, Ip, MAGLEV, MaglevRow, NAME_ENDPOINT,
-    NODE_ADDRS, NODE_OWN, NameKey, POD_NETNS, PROTO_TCP, PROTO_UDP,
+    BACKENDS, Backend, CONFIG, Config, EGRESS, ENDPOINTS, Endpoint, IPCACHE, Ip, MAGLEV, MaglevRow,
+    NAME_ENDPOINT, NAMES, NODE_ADDRS, NODE_OWN, NameKey, POD_NETNS, PROTO_TCP, PROTO_UDP,
 };
 use skep_tables::{MapEntry, Show};
 
@@ -153,7 +153,7 @@ impl<'a> Explainer<'a> {
     /// The calling thread is in another network namespace, or the kernel rejects a program.
     pub fn open(kernel: &'a Inspector, around: &'a ExplainContext) -> Result<Self, Error> {
         kernel.require_node_netns()?;
-        let config = kernel.maps.config.get(&0)?.unwrap_or_default();
+        let config = kernel.maps[CONFIG].get(&0)?.unwrap_or_default();
         let rows = MappedRows::open(&kernel.pins, &BACKENDS, false)?;
         let tables = MappedRows::open(&kernel.pins, &MAGLEV, false)?;
         Ok(Self {
@@ -245,7 +245,7 @@ impl<'a> Explainer<'a> {
         let Origin::Pod(own, _) = origin else {
             return Ok(false);
         };
-        let pods = self.kernel.maps.pod_netns.dump()?;
+        let pods = self.kernel.maps[POD_NETNS].dump()?;
         let Some((cookie, pod)) = pods.iter().find(|(_, pod)| pod.endpoint == own.id) else {
             return Ok(false);
         };
@@ -287,12 +287,12 @@ impl<'a> Explainer<'a> {
         if let Some(endpoint) = self.endpoint(address)? {
             return Ok(Ok(Origin::Pod(endpoint, address)));
         }
-        match self.kernel.maps.node_addresses.get(&address.into())? {
+        match self.kernel.maps[NODE_ADDRS].get(&address.into())? {
             Some(NODE_OWN) => return Ok(Ok(Origin::Node)),
             Some(_) => return Ok(Ok(Origin::ForeignPod(address))),
             None => {}
         }
-        let is_gateway = self.kernel.maps.egress.get(&address.into())?.is_some();
+        let is_gateway = self.kernel.maps[EGRESS].get(&address.into())?.is_some();
         if let Some((entry, node)) = self.remote(address)?
             && !(is_gateway && self.remote(question.destination)?.is_none())
             && !self.is_here(question.destination)?
@@ -447,25 +447,20 @@ impl<'a> Explainer<'a> {
         let maps = &self.kernel.maps;
         let key = address.into();
         // An address of the node's range is here even if no pod has it.
-        let owner = maps
-            .ipcache
+        let owner = maps[IPCACHE]
             .get(&skep_abi::PrefixKey {
                 bits: 128,
                 addr: key,
             })?
             .map_or(key, |range| range.node);
-        let is_own = |address| {
-            maps.node_addresses
-                .get(&address)
-                .map(|found| found.is_some())
-        };
-        Ok(maps.endpoints.get(&key)?.is_some()
+        let is_own = |address| maps[NODE_ADDRS].get(&address).map(|found| found.is_some());
+        Ok(maps[ENDPOINTS].get(&key)?.is_some()
             || is_own(key)?
             || (!owner.is_none() && is_own(owner)?))
     }
 
     fn endpoint(&self, address: IpAddr) -> Result<Option<Endpoint>, Error> {
-        self.kernel.maps.endpoints.get(&address.into())
+        self.kernel.maps[ENDPOINTS].get(&address.into())
     }
 
     fn pod_name(&self, address: IpAddr) -> String {
@@ -484,10 +479,7 @@ impl<'a> Explainer<'a> {
 
     /// The name of an id; empty if the tables have none.
     fn name(&self, kind: u32, id: u32) -> String {
-        let name = self
-            .kernel
-            .maps
-            .names
+        let name = self.kernel.maps[NAMES]
             .get(&NameKey { kind, id })
             .ok()
             .flatten();
@@ -498,8 +490,8 @@ impl<'a> Explainer<'a> {
     /// The entry for the owner of a local address.
     fn owner_entry(&self, address: IpAddr) -> Option<MapEntry> {
         let key: Ip = address.into();
-        let endpoint = self.kernel.maps.endpoints.get(&key).ok().flatten();
-        let own = self.kernel.maps.node_addresses.get(&key).ok().flatten();
+        let endpoint = self.kernel.maps[ENDPOINTS].get(&key).ok().flatten();
+        let own = self.kernel.maps[NODE_ADDRS].get(&key).ok().flatten();
         endpoint
             .map(|value| entry(ENDPOINTS.name, &key, &value))
             .or_else(|| own.map(|value| entry(NODE_ADDRS.name, &key, &value)))

@@ -20,17 +20,15 @@ pub(crate) mod sockets;
 pub(crate) mod stats;
 pub(crate) mod waiting;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 use std::path::Path;
 
 use skep_abi::{
-    AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, CAPTURE_FILTER, CONNECTIONS, CONNTRACK, Config, DOMAINS,
-    EGRESS, ENDPOINTS, IDENTITIES, INTERFACES, IPCACHE, MAGLEV, MAPS, Mac, MaglevRow, MapKind,
-    MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NODE_ADDRS, NODE_OWN, POD_NETNS, POLICY,
-    POLICY_HITS, PORT_RANGES, RESOLVED, ROUND_ROBIN, ROUTE_MTU, SOURCES, SVC, SVC_STATS, Svc,
-    TRAFFIC, UDP_ORIGIN,
+    BACKENDS, CONFIG, CONNTRACK, Config, ENDPOINTS, MAGLEV, MAPS, METRICS, Mac, MaglevRow, MapKind,
+    MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NODE_ADDRS, NODE_OWN, POD_NETNS, SVC, Svc,
+    Writer,
 };
 use skep_netmodel::ServiceTranslation;
 use skep_tables::{Dump, ServiceRow, decode_frontends, decode_services};
@@ -40,8 +38,8 @@ use crate::maps::Maps;
 
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::pin::Pins;
+use crate::kernel::raw_map::possible_cpus;
 use crate::kernel::sys;
-use crate::kernel::table::possible_cpus;
 
 /// A node's datapath in the kernel.
 #[derive(Debug)]
@@ -115,7 +113,7 @@ impl Inspector {
     /// The service tables, not decoded.
     pub(crate) fn dump(&self) -> Result<Dump, Error> {
         // Services are read before backends, so that every list is complete.
-        let frontends = self.maps.services.dump()?;
+        let frontends = self.maps[SVC].dump()?;
         let end = frontends
             .iter()
             .map(|(_, frontend)| list_end(frontend))
@@ -129,20 +127,17 @@ impl Inspector {
             .unwrap_or(0);
         let tables = MappedRows::open(&self.pins, &MAGLEV, false)?.load(end);
         let names = self.names(NAME_SERVICE)?.into_iter().collect();
-        let sources = self
-            .maps
-            .sources
-            .dump()?
-            .into_iter()
-            .map(|(source, _)| source)
-            .collect();
+
+        let mut service_maps = BTreeMap::new();
+        for spec in MAPS.iter().filter(|spec| spec.writer == Writer::Services) {
+            service_maps.insert(spec.name, self.maps.raw(spec).dump()?);
+        }
         Ok(Dump {
             frontends,
             rows,
             tables,
             names,
-            sources,
-            port_ranges: self.maps.port_ranges.dump()?,
+            service_maps,
         })
     }
 
@@ -212,7 +207,7 @@ impl Inspector {
     /// A map cannot be read.
     pub fn endpoints(&self) -> Result<Vec<EndpointRow>, Error> {
         let names = self.names(NAME_ENDPOINT)?;
-        let namespaces = self.maps.pod_netns.dump()?.into_iter();
+        let namespaces = self.maps[POD_NETNS].dump()?.into_iter();
         let per_packet: HashSet<u32> = namespaces
             .filter(|(_, pod)| pod.is_per_packet != 0)
             .map(|(_, pod)| pod.endpoint)
@@ -224,9 +219,7 @@ impl Inspector {
                 ServiceTranslation::Socket
             }
         };
-        let mut rows: Vec<EndpointRow> = self
-            .maps
-            .endpoints
+        let mut rows: Vec<EndpointRow> = self.maps[ENDPOINTS]
             .dump()?
             .into_iter()
             .map(|(address, endpoint)| EndpointRow {
@@ -248,9 +241,7 @@ impl Inspector {
     /// # Errors
     /// The map cannot be read.
     pub fn node_addresses(&self) -> Result<Vec<IpAddr>, Error> {
-        let own = self
-            .maps
-            .node_addresses
+        let own = self.maps[NODE_ADDRS]
             .dump()?
             .into_iter()
             .filter(|(_, kind)| *kind == NODE_OWN);
@@ -277,7 +268,7 @@ impl Inspector {
     /// # Errors
     /// The map cannot be read.
     pub fn config(&self) -> Result<Config, Error> {
-        Ok(self.maps.config.get(&0)?.unwrap_or_default())
+        Ok(self.maps[CONFIG].get(&0)?.unwrap_or_default())
     }
 
     /// The counters, in the order of their numbers.
@@ -287,7 +278,7 @@ impl Inspector {
     pub fn counters(&self) -> Result<Vec<CounterRow>, Error> {
         let cpus = possible_cpus()?;
         let row = |&metric: &Metric| {
-            let per_cpu = self.maps.metrics.per_cpu(metric as u32, cpus)?;
+            let per_cpu = self.maps[METRICS].per_cpu(metric as u32, cpus)?;
             let packets = per_cpu.iter().map(|counter| counter.packets).sum();
             let bytes = per_cpu.iter().map(|counter| counter.bytes).sum();
             Ok(CounterRow {
@@ -300,9 +291,7 @@ impl Inspector {
     }
 
     pub(crate) fn names(&self, kind: u32) -> Result<HashMap<u32, String>, Error> {
-        let names = self
-            .maps
-            .names
+        let names = self.maps[NAMES]
             .dump()?
             .into_iter()
             .filter(|(key, _)| key.kind == kind);
@@ -312,49 +301,22 @@ impl Inspector {
     }
 
     fn map_row(&self, spec: &MapSpec) -> Result<MapRow, Error> {
-        let fd = self.pins.require_map(spec)?;
+        let map = self.maps.raw(spec);
         let info: sys::MapInfo =
-            sys::info(fd.as_fd()).context(|| format!("inspect map {}", spec.name))?;
-        let maps = &self.maps;
-        let entries = match spec.name {
-            name if name == SVC.name => Some(maps.services.dump()?.len()),
-            name if name == CONNECTIONS.name => Some(maps.connections.dump()?.len()),
-            name if name == ROUND_ROBIN.name => Some(maps.round_robin.dump()?.len()),
-            name if name == ENDPOINTS.name => Some(maps.endpoints.dump()?.len()),
-            name if name == POD_NETNS.name => Some(maps.pod_netns.dump()?.len()),
-            name if name == NODE_ADDRS.name => Some(maps.node_addresses.dump()?.len()),
-            name if name == INTERFACES.name => Some(maps.interfaces.dump()?.len()),
-            name if name == ROUTE_MTU.name => Some(maps.route_mtus.dump()?.len()),
-            name if name == ANNOUNCED.name => Some(maps.announced.dump()?.len()),
-            name if name == EGRESS.name => Some(maps.egress.dump()?.len()),
-            name if name == UDP_ORIGIN.name => Some(maps.udp_origin.dump()?.len()),
-            name if name == NAMES.name => Some(maps.names.dump()?.len()),
-            name if name == SOURCES.name => Some(maps.sources.dump()?.len()),
-            name if name == PORT_RANGES.name => Some(maps.port_ranges.dump()?.len()),
-            name if name == IDENTITIES.name => Some(maps.identities.dump()?.len()),
-            name if name == BLOCKS.name => Some(maps.blocks.dump()?.len()),
-            name if name == POLICY.name => Some(maps.policy.dump()?.len()),
-            name if name == DOMAINS.name => Some(maps.domains.dump()?.len()),
-            name if name == RESOLVED.name => Some(maps.resolved.dump()?.len()),
-            name if name == SVC_STATS.name => Some(maps.stats.dump_per_cpu()?.len()),
-            name if name == POLICY_HITS.name => Some(maps.policy_hits.dump_per_cpu()?.len()),
-            name if name == CONNTRACK.name => Some(self.connection_counts()?.open as usize),
-            name if name == AFFINITY.name => Some(maps.affinity.dump()?.len()),
-            name if name == IPCACHE.name => Some(maps.ipcache.dump()?.len()),
-            name if name == BACKENDS.name => {
-                Some(self.rows_in_use(|frontend| (frontend.base, list_end(frontend)))?)
-            }
-            name if name == MAGLEV.name => {
-                Some(self.rows_in_use(|frontend| (frontend.maglev, table_end(frontend)))?)
-            }
-            name if spec.kind == MapKind::LruHash
-                || name == CAPTURE_FILTER.name
-                || name == TRAFFIC.name =>
-            {
-                Some(self.keys(name)?.len())
-            }
-            _ => None,
+            sys::info(map.as_fd()).context(|| format!("inspect map {}", spec.name))?;
+        // An array always has all its rows, so those in use are counted from other maps.
+        let entries = if spec.is_counted {
+            Some(map.count()?)
+        } else if *spec == *CONNTRACK {
+            Some(self.connection_counts()?.open as usize)
+        } else if *spec == *BACKENDS {
+            Some(self.rows_in_use(|frontend| (frontend.base, list_end(frontend)))?)
+        } else if *spec == *MAGLEV {
+            Some(self.rows_in_use(|frontend| (frontend.maglev, table_end(frontend)))?)
+        } else {
+            None
         };
+
         Ok(MapRow {
             name: spec.name,
             id: info.id,
@@ -367,15 +329,13 @@ impl Inspector {
                 info.max_entries
             },
             entries: entries.map(|count| count as u32),
-            memory_bytes: memory_bytes(&fd),
+            memory_bytes: memory_bytes(map.as_fd()),
         })
     }
 
     /// Number of rows that services use of an array. `range` is the range of one service.
     fn rows_in_use(&self, range: impl Fn(&Svc) -> (u32, u32)) -> Result<usize, Error> {
-        let mut lists: Vec<(u32, u32)> = self
-            .maps
-            .services
+        let mut lists: Vec<(u32, u32)> = self.maps[SVC]
             .dump()?
             .iter()
             .map(|(_, frontend)| range(frontend))
@@ -402,8 +362,7 @@ fn table_end(frontend: &Svc) -> u32 {
 }
 
 /// Memory of a map. Only the descriptor's information in `/proc` has it.
-fn memory_bytes(fd: &std::os::fd::OwnedFd) -> u64 {
-    use std::os::fd::AsRawFd as _;
+fn memory_bytes(fd: BorrowedFd<'_>) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", fd.as_raw_fd()))
         .unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("memlock:"));

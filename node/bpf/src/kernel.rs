@@ -11,6 +11,7 @@ pub(crate) mod netfilter;
 pub(crate) mod netlink;
 pub(crate) mod pin;
 pub(crate) mod probe;
+pub(crate) mod raw_map;
 pub(crate) mod ring;
 pub(crate) mod sock_diag;
 pub(crate) mod stack;

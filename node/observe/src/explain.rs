@@ -237,11 +237,9 @@ impl Names<'_> {
             .into_iter()
             .filter(|row| row.kind == "ClusterIP")
         {
-            let is_in_range =
-                |number: &u16| row.port_range.is_some_and(|range| range.contains(*number));
             let number = port
                 .and_then(|port| port.parse().ok())
-                .filter(is_in_range)
+                .filter(|number| row.serves(*number))
                 .unwrap_or(row.port);
             let target = match row.protocol.as_str() {
                 "TCP" => Target {

@@ -22,6 +22,7 @@ mod flows;
 mod lookup;
 mod nouns;
 mod preflight;
+mod properties;
 pub mod read;
 mod service;
 mod stats;

@@ -219,17 +219,22 @@ fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-fn service(row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
+fn service(mut row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
+    let backends = std::mem::take(&mut row.backends)
+        .into_iter()
+        .map(|one| backend(row.only_port(one.port), one, open))
+        .collect();
     v1::Service {
         name: row.name,
         id: row.id,
         address: row.address.to_string(),
         port: u32::from(row.port),
         protocol: row.protocol,
-        port_range: row
-            .port_range
-            .map(|range| range.to_string())
-            .unwrap_or_default(),
+        properties: row
+            .properties
+            .into_iter()
+            .map(|(name, text)| (name.to_owned(), text))
+            .collect(),
         scope: row.scope.to_owned(),
         kind: row.kind.to_owned(),
         base: row.base,
@@ -242,27 +247,21 @@ fn service(row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
         affinity_timeout_s: row.affinity_timeout_s,
         maglev_slots: row.maglev_slots,
         sources: row.sources,
-        backends: row
-            .backends
-            .into_iter()
-            .map(|one| backend(one, open, row.port_range.is_some()))
-            .collect(),
+        backends,
     }
 }
 
-fn backend(row: BackendRow, open: Option<&OpenConnections>, has_range: bool) -> v1::Backend {
+/// `port` is that of all connections to the backend; `None` if they may have any.
+fn backend(port: Option<u16>, row: BackendRow, open: Option<&OpenConnections>) -> v1::Backend {
     let (state, reason) = match row.state {
         BackendState::Active => ("active", ""),
         BackendState::Standby => ("standby", ""),
         BackendState::Ejected(reason) => ("ejected", reason.name()),
         BackendState::Terminating => ("terminating", ""),
     };
-    let [first, last] = if has_range {
-        [0, u16::MAX]
-    } else {
-        [row.port; 2]
-    }
-    .map(|it| SocketAddr::new(row.address, it));
+    let [first, last] = port
+        .map_or([0, u16::MAX], |port| [port; 2])
+        .map(|it| SocketAddr::new(row.address, it));
     let count = |all: &OpenConnections| {
         Some(
             all.get(&row.service_id)?

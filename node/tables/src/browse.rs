@@ -118,9 +118,7 @@ pub fn browse(maps: &dyn RawMaps, wanted: &Selection<'_>) -> Result<Page, NotLis
         .map(str::to_lowercase)
         .collect();
     // Most fields repeat between entries, so each keeps its last bytes and their matches.
-    let searched = fields
-        .iter()
-        .filter(|field| !matches!(field.noun(), "pad" | "seal"));
+    let searched = fields.iter().filter(|field| field.has_meaning());
     let mut last: Vec<_> = searched
         .map(|field| (field, Vec::<u8>::new(), vec![false; words.len()]))
         .collect();

@@ -1,15 +1,17 @@
 //! Decodes the service tables, with names.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 
 use serde::Serialize;
 use skep_abi::{
-    Backend, BackendFlags, Ip, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_INTERNAL, Source, Svc,
-    SvcFlags, SvcKey,
+    Backend, BackendFlags, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_INTERNAL, Svc, SvcFlags, SvcKey,
 };
 use skep_netmodel::sleep::Phase;
-use skep_netmodel::{Algorithm, BackendState, BackendTier, PortRange};
+use skep_netmodel::{Algorithm, BackendState, BackendTier};
 
+use crate::service_map::SERVICE_MAPS;
 use crate::{Dump, decode_algorithm, decode_phase, decode_row};
 
 /// An entry of `SVC` with its backends.
@@ -23,8 +25,8 @@ pub struct ServiceRow {
     pub address: IpAddr,
     /// Service port.
     pub port: u16,
-    /// Further ports, which reach the same port of a backend.
-    pub port_range: Option<PortRange>,
+    /// Further ports that lead to this frontend. Their connections keep the port at the backend.
+    pub forwarded_ports: Vec<RangeInclusive<u16>>,
     /// `TCP`, `UDP` or a protocol number.
     pub protocol: String,
     /// `external` or `internal`.
@@ -56,6 +58,8 @@ pub struct ServiceRow {
     pub sources: Vec<String>,
     /// The backends.
     pub backends: Vec<BackendRow>,
+    /// Texts that the maps filled from Services add, by their field names in JSON.
+    pub properties: BTreeMap<&'static str, String>,
 }
 
 /// A row of `BACKENDS`.
@@ -83,6 +87,31 @@ pub struct BackendRow {
     pub pod: String,
 }
 
+impl ServiceRow {
+    /// Whether connections to this port reach the frontend.
+    pub fn serves(&self, port: u16) -> bool {
+        port == self.port
+            || self
+                .forwarded_ports
+                .iter()
+                .any(|ports| ports.contains(&port))
+    }
+
+    /// The only port that connections have at an end whose listed port is `port`. `None` if they
+    /// may have others.
+    pub fn only_port(&self, port: u16) -> Option<u16> {
+        self.forwarded_ports.is_empty().then_some(port)
+    }
+
+    /// The backends' addresses and ports. Port 0 stands for any.
+    pub fn backend_ends(&self) -> Vec<SocketAddr> {
+        let end = |backend: &BackendRow| {
+            SocketAddr::new(backend.address, self.only_port(backend.port).unwrap_or(0))
+        };
+        self.backends.iter().map(end).collect()
+    }
+}
+
 /// The services, sorted by name, address and port. `pod` returns the local pod that has an address.
 pub fn decode_services(dump: &Dump, pod: impl Fn(IpAddr) -> Option<String>) -> Vec<ServiceRow> {
     decode(dump, |row, frontend, name| {
@@ -104,27 +133,23 @@ fn decode(
     dump: &Dump,
     complete: impl Fn(&mut ServiceRow, &Svc, &dyn Fn(u32) -> String),
 ) -> Vec<ServiceRow> {
-    let names: std::collections::HashMap<u32, &str> = dump
-        .names
-        .iter()
-        .map(|(id, name)| (*id, name.as_str()))
-        .collect();
+    let names = dump.names_by_id();
     let name = |id: u32| names.get(&id).copied().unwrap_or_default().to_owned();
-    let ranges = crate::port_ranges::decode(dump);
-    let mut rows: Vec<ServiceRow> = dump
-        .frontends
-        .iter()
-        .filter(|(_, frontend)| !frontend.flags.contains(SvcFlags::ADDRESS))
-        .map(|(key, frontend)| {
+
+    let mut rows = Vec::new();
+    for (key, frontend) in &dump.frontends {
+        // Wildcard entries belong to no service.
+        if !frontend.flags.contains(SvcFlags::ADDRESS) {
             let mut row = decode_frontend(key, frontend, name(frontend.service), dump);
-            if frontend.flags.contains(SvcFlags::SOURCES) {
-                row.sources = decode_sources(frontend.service, dump);
-            }
-            row.port_range = ranges.get(&(row.address, key.port, key.proto)).copied();
             complete(&mut row, frontend, &name);
-            row
-        })
-        .collect();
+            rows.push((row, frontend));
+        }
+    }
+    for map in SERVICE_MAPS.iter() {
+        map.describe_all(&mut rows, dump);
+    }
+
+    let mut rows: Vec<ServiceRow> = rows.into_iter().map(|(row, _)| row).collect();
     rows.sort_by(|a, b| {
         (&a.name, a.address, a.port, &a.protocol).cmp(&(&b.name, b.address, b.port, &b.protocol))
     });
@@ -143,7 +168,7 @@ fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, dump: &Dump) -> S
         id: frontend.service,
         address: key.addr.into(),
         port: key.port.get(),
-        port_range: None,
+        forwarded_ports: Vec::new(),
         protocol: protocol(key.proto),
         scope: if key.scope == SCOPE_INTERNAL {
             "internal"
@@ -168,31 +193,8 @@ fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, dump: &Dump) -> S
         maglev_valid: true,
         sources: Vec::new(),
         backends: Vec::new(),
+        properties: BTreeMap::new(),
     }
-}
-
-/// The client prefixes of a service.
-fn decode_sources(service: u32, dump: &Dump) -> Vec<String> {
-    let own = dump
-        .sources
-        .iter()
-        .filter(|source| source.key.service == service);
-    let mut texts: Vec<String> = own
-        .map(|source| {
-            let address = IpAddr::from(source.key.addr);
-            let mapped = if address.is_ipv4() {
-                Ip::MAPPED_BITS
-            } else {
-                0
-            };
-            format!(
-                "{address}/{}",
-                source.bits.saturating_sub(Source::SERVICE_BITS + mapped)
-            )
-        })
-        .collect();
-    texts.sort_unstable();
-    texts
 }
 
 fn decode_backend(

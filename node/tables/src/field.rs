@@ -77,6 +77,11 @@ impl Field {
         self.name.rsplit('_').next().unwrap_or_default()
     }
 
+    /// Whether it is neither padding nor a seal.
+    pub(crate) fn has_meaning(&self) -> bool {
+        !matches!(self.noun(), "pad" | "seal")
+    }
+
     pub(crate) fn bytes<'a>(&self, entry: &'a [u8]) -> &'a [u8] {
         entry.get(self.range()).unwrap_or_default()
     }

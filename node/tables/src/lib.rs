@@ -4,6 +4,9 @@
 //! backends go to a range that no service uses, then services are written, and last unused entries
 //! are removed. The caller reports when a grace period has passed, and then old ranges are free.
 //!
+//! Maps that only add entries to each service, such as its source ranges, share one mechanism:
+//! see the module `service_map`.
+//!
 //! [`PolicyPlan`] is the same for the policy tables, which have no ranges.
 //!
 //! Invariants:
@@ -20,13 +23,16 @@ mod balancing;
 mod browse;
 mod decode;
 mod field;
+mod list;
 mod plan;
 mod policy;
 mod policy_rows;
-mod port_ranges;
+mod prefix;
 mod range;
+mod raw;
 mod remote;
 mod restore;
+mod service_map;
 mod show;
 mod tables;
 mod verify;
@@ -37,15 +43,18 @@ pub use browse::{
 };
 pub use decode::{BackendRow, ServiceRow, decode_frontends, decode_services};
 pub use field::{Field, FieldKind};
-pub use plan::{Full, Plan};
+pub use list::list_entries;
+pub use plan::{Full, MapChanges, Plan};
 pub use policy::{PolicyDump, PolicyPlan, encode, fits};
 pub use policy_rows::{
     Difference, IdentityEntry, PolicyEntry, decode_identities, decode_policy, rule_text,
     verify_policy,
 };
 pub use range::{Range, Ranges};
+pub use raw::{MapDump, RawEntry};
 pub use remote::{RemoteDump, RemotePlan, plan_remotes};
 pub use restore::Dump;
+pub use service_map::{Order, fallback_keys};
 pub use show::{MapEntry, Show, client};
 pub use tables::{Limits, Tables, keys as frontend_keys};
 pub use verify::{verify_node_addresses, verify_services};

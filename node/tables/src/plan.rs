@@ -3,9 +3,11 @@
 use std::fmt;
 use std::sync::Arc;
 
-use skep_abi::{Backend, MaglevRow, PortPrefix, RangeTarget, SourcePrefix, Svc, SvcKey};
+use skep_abi::{Backend, MaglevRow, MapSpec, PROTO_UDP, Svc, SvcKey};
 
 use crate::Range;
+use crate::raw::RawEntry;
+use crate::service_map::Order;
 
 /// Changes of the service tables. Apply the fields in their order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,18 +19,12 @@ pub struct Plan {
     pub rows: Vec<(u32, Arc<[Backend]>)>,
     /// Maglev tables: the first row of each, and the table.
     pub tables: Vec<(u32, Vec<MaglevRow>)>,
-    /// Client prefixes to write.
-    pub sources: Vec<SourcePrefix>,
     /// Frontends to write. Each is replaced as a whole.
     pub frontends: Vec<(SvcKey, Svc)>,
-    /// Blocks of port ranges to write.
-    pub port_ranges: Vec<(PortPrefix, RangeTarget)>,
-    /// Blocks of port ranges to delete.
-    pub removed_port_ranges: Vec<PortPrefix>,
+    /// Changes of the maps that are filled from Services. Each has its own [`Order`].
+    pub service_maps: Vec<MapChanges>,
     /// Frontends to delete.
     pub removed_frontends: Vec<SvcKey>,
-    /// Client prefixes to delete.
-    pub removed_sources: Vec<SourcePrefix>,
     /// Ids whose names are no longer needed.
     pub removed_names: Vec<u32>,
     /// Removed backends whose connections must end or move.
@@ -36,27 +32,50 @@ pub struct Plan {
     /// Ranges of backends that are free a grace period after the services were written.
     /// [`crate::Tables`] keeps track of them.
     pub retired: Vec<Range>,
+    /// Whether `service_maps` writes an entry of a UDP service.
+    pub(crate) writes_udp_entries: bool,
+}
+
+/// Changes of one map that is filled from Services.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MapChanges {
+    /// The map.
+    pub map: &'static MapSpec,
+    /// When to write it.
+    pub order: Order,
+    /// Entries to write.
+    pub written: Vec<RawEntry>,
+    /// Keys to delete.
+    pub removed: Vec<Vec<u8>>,
 }
 
 impl Plan {
     /// Number of entries to write or delete.
     pub fn ops(&self) -> usize {
         let rows: usize = self.rows.iter().map(|(_, rows)| rows.len()).sum();
-        let rows = rows
-            + self
-                .tables
-                .iter()
-                .map(|(_, rows)| rows.len())
-                .sum::<usize>();
-        let sources = self.sources.len() + self.removed_sources.len();
-        self.names.len()
-            + rows
-            + sources
-            + self.port_ranges.len()
-            + self.removed_port_ranges.len()
-            + self.frontends.len()
-            + self.removed_frontends.len()
-            + self.removed_names.len()
+        let tables: usize = self.tables.iter().map(|(_, rows)| rows.len()).sum();
+        let frontends = self.frontends.len() + self.removed_frontends.len();
+        let names = self.names.len() + self.removed_names.len();
+        let others: usize = self
+            .service_maps
+            .iter()
+            .map(|map| map.written.len() + map.removed.len())
+            .sum();
+        rows + tables + frontends + names + others
+    }
+
+    /// The changes of the maps that are written at this point.
+    pub fn service_maps_at(&self, order: Order) -> impl Iterator<Item = &MapChanges> {
+        self.service_maps
+            .iter()
+            .filter(move |map| map.order == order)
+    }
+
+    /// Whether connected UDP sockets may need another peer afterwards.
+    pub fn affects_udp(&self) -> bool {
+        let written = self.frontends.iter().map(|(key, _)| key);
+        let mut keys = written.chain(&self.removed_frontends);
+        self.writes_udp_entries || keys.any(|key| key.proto == PROTO_UDP)
     }
 
     /// Whether the plan changes nothing.
@@ -83,8 +102,14 @@ impl fmt::Display for Plan {
         for (base, rows) in &self.tables {
             writeln!(f, "table {base}+{}", rows.len())?;
         }
-        for source in &self.sources {
-            writeln!(f, "source {} of {}", source.key.addr, source.key.service)?;
+        for changes in &self.service_maps {
+            let name = changes.map.name;
+            let written = changes.written.len();
+            writeln!(
+                f,
+                "{name}: write {written}, delete {}",
+                changes.removed.len()
+            )?;
         }
         for (key, frontend) in &self.frontends {
             if frontend.flags.contains(skep_abi::SvcFlags::ADDRESS) {
@@ -114,13 +139,6 @@ impl fmt::Display for Plan {
             }
             writeln!(f, "delete {}:{}/{}", key.addr, key.port, key.proto)?;
         }
-        for source in &self.removed_sources {
-            writeln!(
-                f,
-                "delete source {} of {}",
-                source.key.addr, source.key.service
-            )?;
-        }
         for id in &self.removed_names {
             writeln!(f, "unname {id}")?;
         }
@@ -141,4 +159,19 @@ pub struct Full {
     pub capacity: u32,
     /// The size that is needed.
     pub needed: u32,
+}
+
+impl Full {
+    /// Checks that a map has room for `needed` entries.
+    pub(crate) fn check(map: &'static str, capacity: u32, needed: usize) -> Result<(), Self> {
+        let needed = u32::try_from(needed).unwrap_or(u32::MAX);
+        if needed <= capacity {
+            return Ok(());
+        }
+        Err(Self {
+            map,
+            capacity,
+            needed,
+        })
+    }
 }

@@ -5,9 +5,10 @@ use std::net::IpAddr;
 
 use skep_abi::{
     ACTION_ACCEPT, ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCKS, Be16,
-    BlockKey, BlockPrefix, EndpointFlags, IDENTITIES, Ip, POLICY, POLICY_AUDIT, POLICY_BITS_PEER,
-    POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyKey, PolicyPrefix, PolicyRow,
-    PolicyRule, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT, TIER_NETWORK_POLICY,
+    BlockKey, BlockPrefix, EndpointFlags, IDENTITIES, Ip, MapSpec, POLICY, POLICY_AUDIT,
+    POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyKey,
+    PolicyPrefix, PolicyRow, PolicyRule, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
+    TIER_NETWORK_POLICY,
 };
 use skep_netmodel::{
     Action, Block, Direction, Enforcement, PeerIds, PolicyDelta, PolicyState, Row, RowKey, Rule,
@@ -15,6 +16,7 @@ use skep_netmodel::{
 };
 
 use crate::Full;
+use crate::prefix::prefix_bits;
 
 /// Content of the policy tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -166,27 +168,17 @@ impl PolicyPlan {
     }
 }
 
-/// Whether a state fits into the maps, whose sizes `capacity` returns.
+/// Checks that a state fits into the maps, whose sizes `capacity` returns.
 ///
 /// # Errors
-/// The first map that is too small.
-pub fn fits(state: &PolicyState, capacity: impl Fn(&'static str) -> u32) -> Result<(), Full> {
-    let needs = [
-        (POLICY.name, state.rows.len()),
-        (IDENTITIES.name, state.peers.len()),
-        (BLOCKS.name, state.blocks.len()),
-    ];
-    for (map, needed) in needs {
-        let capacity = capacity(map);
-        let needed = u32::try_from(needed).unwrap_or(u32::MAX);
-        if needed > capacity {
-            return Err(Full {
-                map,
-                capacity,
-                needed,
-            });
-        }
-    }
+/// The first map that is too small, or the error of `capacity`.
+pub fn fits<E: From<Full>>(
+    state: &PolicyState,
+    capacity: impl Fn(&MapSpec) -> Result<u32, E>,
+) -> Result<(), E> {
+    Full::check(POLICY.name, capacity(&POLICY)?, state.rows.len())?;
+    Full::check(IDENTITIES.name, capacity(&IDENTITIES)?, state.peers.len())?;
+    Full::check(BLOCKS.name, capacity(&BLOCKS)?, state.blocks.len())?;
     Ok(())
 }
 
@@ -291,13 +283,8 @@ fn encode_peer(ids: PeerIds) -> Peer {
 }
 
 fn encode_block(&Block { namespace, net }: &Block) -> BlockPrefix {
-    let family_bits = if net.network().is_ipv4() {
-        Ip::MAPPED_BITS
-    } else {
-        0
-    };
     let owner = namespace.unwrap_or(BLOCK_OF_CLUSTER);
-    let bits = BLOCK_BITS_OWNER + family_bits + u32::from(net.prefix_len());
+    let bits = BLOCK_BITS_OWNER + prefix_bits(&net);
     BlockPrefix {
         bits,
         key: BlockKey {

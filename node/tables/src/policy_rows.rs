@@ -13,7 +13,7 @@ use skep_abi::{
 use skep_netmodel::{Enforcement, Ports};
 
 use crate::policy::encode;
-use crate::show::prefix;
+use crate::prefix::prefix_text;
 use crate::{PolicyDump, Show as _};
 
 /// A rule in a row of `POLICY`.
@@ -225,10 +225,7 @@ fn decode_enforcement(flags: EndpointFlags) -> Enforcement {
 }
 
 pub(crate) fn block_text(block: &BlockPrefix) -> String {
-    prefix(
-        block.key.addr.into(),
-        block.bits.saturating_sub(BLOCK_BITS_OWNER),
-    )
+    prefix_text(block.key.addr, block.bits.saturating_sub(BLOCK_BITS_OWNER))
 }
 
 /// All differences between a state and the tables.

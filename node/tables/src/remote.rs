@@ -6,6 +6,7 @@ use skep_abi::{IPCACHE, Ip, PrefixKey, Remote, RemoteFlags};
 use skep_netmodel::{RemoteKind, RemoteSpec};
 
 use crate::Full;
+use crate::prefix::prefix_bits;
 
 /// The prefixes in the kernel.
 #[derive(Clone, Debug, Default)]
@@ -72,25 +73,19 @@ pub fn plan_remotes(specs: &[RemoteSpec], dump: &RemoteDump) -> Result<RemotePla
         .collect();
     let used: BTreeSet<u32> = wanted.values().map(|row| row.id).collect();
     plan.removed_names = taken.difference(&used).copied().collect();
-    let needed = u32::try_from(wanted.len() + plan.removed.len()).unwrap_or(u32::MAX);
-    if needed > dump.capacity {
-        return Err(Full {
-            map: IPCACHE.name,
-            capacity: dump.capacity,
-            needed,
-        });
-    }
+
+    // New prefixes are written before stale ones are deleted, so both need room.
+    Full::check(
+        IPCACHE.name,
+        dump.capacity,
+        wanted.len() + plan.removed.len(),
+    )?;
     Ok(plan)
 }
 
 fn key_of(spec: &RemoteSpec) -> PrefixKey {
-    let before = if spec.prefix.addr().is_ipv4() {
-        Ip::MAPPED_BITS
-    } else {
-        0
-    };
     PrefixKey {
-        bits: before + u32::from(spec.prefix.prefix_len()),
+        bits: prefix_bits(&spec.prefix),
         addr: spec.prefix.network().into(),
     }
 }

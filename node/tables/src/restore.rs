@@ -1,14 +1,13 @@
 //! Restores the state of the service tables from the kernel.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use skep_abi::{
-    Backend, BackendFlags, MaglevRow, PortPrefix, RangeTarget, SourcePrefix, Svc, SvcFlags, SvcKey,
-};
+use skep_abi::{Backend, BackendFlags, MaglevRow, Svc, SvcFlags, SvcKey};
 
 use crate::balancing::{decode_algorithm, has_shares, table_of};
-use crate::port_ranges::PortRanges;
+use crate::raw::MapDump;
+use crate::service_map::restore_service_maps;
 use crate::tables::{Ids, ServiceEntry};
 use crate::{Limits, Range, Tables};
 
@@ -23,13 +22,19 @@ pub struct Dump {
     pub tables: Vec<MaglevRow>,
     /// Names of service ids.
     pub names: Vec<(u32, String)>,
-    /// `SOURCES`.
-    pub sources: Vec<SourcePrefix>,
-    /// `PORT_RANGES`.
-    pub port_ranges: Vec<(PortPrefix, RangeTarget)>,
+    /// The maps that are filled from Services, by name.
+    pub service_maps: BTreeMap<&'static str, MapDump>,
 }
 
 impl Dump {
+    /// The names of services, by id.
+    pub fn names_by_id(&self) -> HashMap<u32, &str> {
+        self.names
+            .iter()
+            .map(|(id, name)| (*id, name.as_str()))
+            .collect()
+    }
+
     /// The backends of a service; empty if the table is too short.
     pub fn list(&self, frontend: &Svc) -> &[Backend] {
         let range = range_of(frontend);
@@ -101,29 +106,22 @@ impl Tables {
                 .or_default()
                 .insert(*key, *frontend);
         }
-        tables.port_ranges = PortRanges::restore(dump);
-        for (_, target) in &dump.port_ranges {
-            by_id.entry(target.service).or_default();
+
+        tables.service_maps = restore_service_maps(&dump.service_maps);
+        // A plan that was only partly applied may have left entries without a frontend or a name.
+        for id in tables.service_maps.iter().flat_map(|map| map.services()) {
+            by_id.entry(id).or_default();
         }
+
         let mut reserved: BTreeSet<Range> = BTreeSet::new();
-        let mut sources: BTreeMap<u32, BTreeSet<SourcePrefix>> = BTreeMap::new();
-        for source in &dump.sources {
-            sources
-                .entry(source.key.service)
-                .or_default()
-                .insert(*source);
-        }
         for (&id, frontends) in &by_id {
-            let mut entry = tables.adopt(id, frontends, dump, &mut reserved);
-            entry.sources = sources.remove(&id).unwrap_or_default();
+            let entry = tables.adopt(id, frontends, dump, &mut reserved);
             let name = names.remove(&id).unwrap_or_else(|| unnamed(id));
             tables.services.insert(name, entry);
         }
         let last = by_id.last_key_value().map_or(0, |(&id, _)| id);
         let free = (1..=last).filter(|id| !by_id.contains_key(id)).collect();
         tables.ids = Ids { free, next: last };
-        tables.sources = dump.sources.len();
-        tables.orphan_sources = sources.into_values().flatten().collect();
         tables
     }
 

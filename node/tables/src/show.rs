@@ -1,14 +1,14 @@
 //! Text form of map entries, for `skep net map get` and `skep net explain`.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv6Addr, SocketAddr};
 
 use serde::Serialize;
 use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend, BackendKey, Be16,
     BlockPrefix, Config, CtEntry, CtEntryFlags, CtRow, Egress, Endpoint, FragmentKey,
-    FragmentPorts, Interface, Ip, MaglevRow, Name, NameKey, Origin, Peer, PodNetns, PolicyEpoch,
-    PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote, Resolved, ResolvedKey, RouteKey,
-    RoutePrefix, SCOPE_INTERNAL, Source, SourcePrefix, Svc, SvcFlags, SvcKey, TrafficBytes,
+    FragmentPorts, Interface, Ip, MaglevRow, Map, Name, NameKey, Origin, Peer, Plain as _,
+    PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote, Resolved,
+    ResolvedKey, RouteKey, RoutePrefix, SCOPE_INTERNAL, Svc, SvcFlags, SvcKey, TrafficBytes,
     TrafficKey, Tuple, UdpOriginKey, Versioned,
 };
 use skep_netmodel::{Algorithm, BackendState, WEIGHT_DEFAULT};
@@ -16,6 +16,7 @@ use skep_netmodel::{Algorithm, BackendState, WEIGHT_DEFAULT};
 use crate::balancing::{decode_algorithm, decode_phase, decode_row};
 use crate::decode::protocol;
 use crate::policy_rows::{action_text, block_text, decode_ports, direction_text};
+use crate::prefix::prefix_text;
 
 /// An element of a map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -37,6 +38,17 @@ impl MapEntry {
             value: value.show(),
         }
     }
+
+    /// From a key that is followed by its value; `None` if these bytes are too few.
+    pub(crate) fn decode<M: Map<Key: Show, Value: Show>>(entry: &[u8]) -> Option<Self> {
+        let (key, value) = entry.split_at_checked(size_of::<M::Key>())?;
+        let key = M::Key::from_prefix(key)?;
+        Some(Self::new(
+            M::SPEC.name,
+            &key,
+            &M::Value::from_prefix(value)?,
+        ))
+    }
 }
 
 /// A map key or value with a human-readable form.
@@ -47,15 +59,6 @@ pub trait Show {
 
 fn end(address: &Ip, port: Be16) -> SocketAddr {
     SocketAddr::new((*address).into(), port.get())
-}
-
-pub(crate) fn prefix(address: IpAddr, bits: u32) -> String {
-    let mapped = if address.is_ipv4() {
-        Ip::MAPPED_BITS
-    } else {
-        0
-    };
-    format!("{address}/{}", bits.saturating_sub(mapped))
 }
 
 fn mac(bytes: [u8; 6]) -> String {
@@ -192,17 +195,6 @@ impl Show for MaglevRow {
     }
 }
 
-impl Show for SourcePrefix {
-    fn show(&self) -> String {
-        let bits = self.bits.saturating_sub(Source::SERVICE_BITS);
-        format!(
-            "service {} from {}",
-            self.key.service,
-            prefix(self.key.addr.into(), bits)
-        )
-    }
-}
-
 impl Show for Endpoint {
     fn show(&self) -> String {
         let host = mac(self.host_mac);
@@ -230,7 +222,7 @@ impl Show for PodNetns {
 
 impl Show for PrefixKey {
     fn show(&self) -> String {
-        prefix(self.addr.into(), self.bits)
+        prefix_text(self.addr, self.bits)
     }
 }
 

@@ -7,16 +7,15 @@ mod slots;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use ipnet::IpNet;
 use skep_abi::{
     BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
-    SCOPE_EXTERNAL, SCOPE_INTERNAL, SOURCES, SVC, Source, SourcePrefix, Svc, SvcFlags, SvcKey,
+    SCOPE_EXTERNAL, SCOPE_INTERNAL, SVC, Svc, SvcFlags, SvcKey,
 };
 use skep_netmodel::{Change, FrontendAddress, Protocol, Scope, ServiceSpec};
 
 use crate::addresses::{Addresses, wildcard};
 use crate::balancing::{algorithm_flag, backend_flags, phase_flags, table_of};
-use crate::port_ranges::PortRanges;
+use crate::service_map::{AnyEntries, SERVICE_MAPS, restore_service_maps};
 use crate::{Full, Plan, Range, Ranges};
 
 /// Sizes of the maps, in entries.
@@ -26,8 +25,6 @@ pub struct Limits {
     pub frontends: u32,
     /// Size of `BACKENDS`.
     pub rows: u32,
-    /// Size of `SOURCES`.
-    pub sources: u32,
     /// Size of `MAGLEV`.
     pub maglev: u32,
 }
@@ -41,11 +38,8 @@ pub struct Tables {
     pub(crate) frontends: HashMap<SvcKey, (u32, SvcFlags)>,
     /// Addresses at which packets to unknown ports are rejected.
     pub(crate) addresses: Addresses,
-    pub(crate) port_ranges: PortRanges,
-    /// Client prefixes without a service, from a plan that was only partly applied.
-    pub(crate) orphan_sources: Vec<SourcePrefix>,
-    /// Number of client prefixes.
-    pub(crate) sources: usize,
+    /// The maps that are filled from Services.
+    pub(crate) service_maps: Vec<Box<dyn AnyEntries>>,
     pub(crate) ranges: Ranges,
     /// Ranges of the Maglev tables.
     pub(crate) maglevs: Ranges,
@@ -69,7 +63,6 @@ pub(crate) struct ServiceEntry {
     pub(crate) rows: Arc<[Backend]>,
     /// Sorted by key. Most services have one, for which a tree would allocate room for eleven.
     pub(crate) frontends: Box<[(SvcKey, Svc)]>,
-    pub(crate) sources: BTreeSet<SourcePrefix>,
 }
 
 /// Service ids. They start at 1 and are reused, because the rows of an old id are gone after a
@@ -101,9 +94,7 @@ impl Tables {
             services: BTreeMap::new(),
             frontends: HashMap::new(),
             addresses: Addresses::default(),
-            port_ranges: PortRanges::default(),
-            orphan_sources: Vec::new(),
-            sources: 0,
+            service_maps: restore_service_maps(&BTreeMap::new()),
             also_full: Vec::new(),
             ranges: Ranges::new(limits.rows),
             maglevs: Ranges::new(limits.maglev),
@@ -158,9 +149,7 @@ impl Tables {
             .cloned()
             .collect();
         self.addresses.touch_all();
-        let mut plan = self.plan(specs, removed)?;
-        plan.removed_sources.append(&mut self.orphan_sources);
-        Ok(plan)
+        self.plan(specs, removed)
     }
 
     /// The maps that were too small for the last plan, besides the one in its error.
@@ -206,12 +195,15 @@ impl Tables {
                 .any(|(_, frontend)| frontend.flags.contains(SvcFlags::RESET));
             plan.removed_backends
                 .extend(removed_backends(&entry, &[], reset));
-            plan.removed_sources.extend(entry.sources);
+
             orphans.extend(entry.frontends.iter().map(|(key, _)| (*key, entry.id)));
             plan.removed_names.push(entry.id);
         }
-        self.port_ranges
-            .plan_changes(wanted.iter().map(|want| (want.id, want.spec)), &mut plan);
+
+        let changed = changed_specs(&wanted);
+        for map in &mut self.service_maps {
+            map.plan_changes(&changed, &mut plan);
+        }
         for want in wanted {
             self.set(want, &mut plan, &mut orphans);
         }
@@ -227,8 +219,7 @@ impl Tables {
             }
         }
         self.addresses.plan_changes(&mut plan);
-        self.sources =
-            self.sources + plan.sources.len() - plan.removed_sources.len().min(self.sources);
+
         // The ids are freed last, because they tell the owners of addresses apart.
         self.ids.free.extend(&plan.removed_names);
         Ok(plan)
@@ -241,7 +232,7 @@ impl Tables {
     ) -> Result<Vec<Allocated<'a>>, Full> {
         let mut wanted = Vec::new();
         let mut new_frontends = HashSet::new();
-        let mut new_sources = 0;
+
         let mut short = 0;
         let mut short_maglev = 0;
         for (name, spec) in specs {
@@ -252,7 +243,7 @@ impl Tables {
             );
             let whole = keys(spec).filter_map(|(key, flags)| wildcard(&key, flags));
             new_frontends.extend(whole.filter(|key| !self.addresses.has(key)));
-            new_sources += spec.sources.len();
+
             self.end_edits(&name);
             let current = self.services.get(&name);
             let id = current.map_or_else(|| self.ids.allocate(), |it| it.id);
@@ -297,7 +288,7 @@ impl Tables {
             });
         }
         let frontends = (self.frontends.len() + self.addresses.len() + new_frontends.len()) as u32;
-        let sources = (self.sources + new_sources) as u32;
+
         let Limits { rows, maglev, .. } = self.limits;
         let needed = |all: u32, ranges: &Ranges, short: u32| {
             (all - ranges.free_rows()).saturating_add(short)
@@ -322,14 +313,8 @@ impl Tables {
                 self.limits.frontends,
                 frontends,
             ),
-            (
-                new_sources > 0 && sources > self.limits.sources,
-                SOURCES.name,
-                self.limits.sources,
-                sources,
-            ),
         ];
-        let mut full = maps
+        let full = maps
             .into_iter()
             .filter(|map| map.0)
             .map(|(_, map, capacity, needed)| Full {
@@ -337,6 +322,12 @@ impl Tables {
                 capacity,
                 needed,
             });
+        let changed = changed_specs(&wanted);
+        let others = self
+            .service_maps
+            .iter()
+            .filter_map(|map| map.check_room(&changed).err());
+        let mut full = full.chain(others);
         let first = full.next();
         self.also_full = full.collect();
         match first {
@@ -408,19 +399,6 @@ impl Tables {
                 table_of(&want.rows, want.slots, is_hashed),
             ));
         }
-        let sources: BTreeSet<SourcePrefix> = want
-            .spec
-            .sources
-            .iter()
-            .map(|range| source(id, range))
-            .collect();
-        let former_sources = former
-            .as_ref()
-            .map(|former| former.sources.clone())
-            .unwrap_or_default();
-        plan.sources.extend(sources.difference(&former_sources));
-        plan.removed_sources
-            .extend(former_sources.difference(&sources));
         let mut older = Vec::new();
         if let Some(mut former) = former {
             if !want.fresh {
@@ -462,7 +440,6 @@ impl Tables {
                 older,
                 rows,
                 frontends,
-                sources,
             },
         );
     }
@@ -509,6 +486,10 @@ impl Ids {
     }
 }
 
+fn changed_specs<'a>(wanted: &[Allocated<'a>]) -> Vec<(u32, &'a ServiceSpec)> {
+    wanted.iter().map(|want| (want.id, want.spec)).collect()
+}
+
 /// Backends that are no longer listed and whose sockets must not stay.
 fn removed_backends(former: &ServiceEntry, next: &[Backend], reset: bool) -> Vec<Backend> {
     let stays: HashSet<(Ip, Be16)> = next.iter().map(|row| (row.addr, row.port)).collect();
@@ -528,14 +509,13 @@ pub fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, SvcFlags)> + '_
     let proto = proto_of(spec.protocol);
     let all = SvcFlags::REMOTE_ONLY.when(spec.remote_only)
         | SvcFlags::RESET.when(spec.options.reset)
-        | SvcFlags::PORT_RANGE.when(spec.options.port_range.is_some())
         | spec
             .options
             .sleep
             .map_or(SvcFlags::empty(), |sleep| phase_flags(sleep.phase))
         | algorithm_flag(spec.options.algorithm);
     let external = SvcFlags::EXTERNAL | SvcFlags::DSR.when(spec.options.dsr);
-    let closed = SvcFlags::SOURCES.when(!spec.sources.is_empty());
+
     spec.frontends.iter().map(move |frontend| {
         let (addr, flags) = match frontend.address {
             FrontendAddress::Ip(ip) => (ip.into(), SvcFlags::empty()),
@@ -543,7 +523,7 @@ pub fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, SvcFlags)> + '_
                 ip.into(),
                 external | SvcFlags::EXTERNAL_IP.when(!spec.name.is_host_port()),
             ),
-            FrontendAddress::Balancer(ip) => (ip.into(), external | closed),
+            FrontendAddress::Balancer(ip) => (ip.into(), external),
             FrontendAddress::Node => (
                 if spec.name.v6 { Ip::NONE } else { Ip::ANY_V4 },
                 SvcFlags::NODE_PORT,
@@ -553,6 +533,10 @@ pub fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, SvcFlags)> + '_
             Scope::External => SCOPE_EXTERNAL,
             Scope::Internal => SCOPE_INTERNAL,
         };
+        let of_other_maps: SvcFlags = SERVICE_MAPS
+            .iter()
+            .map(|map| map.frontend_flags(spec, frontend))
+            .collect();
         let is_split = spec.name.external && frontend.is_for_outside();
         (
             SvcKey {
@@ -561,25 +545,9 @@ pub fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, SvcFlags)> + '_
                 proto,
                 scope,
             },
-            flags | all | SvcFlags::TWO_SCOPES.when(is_split),
+            flags | all | of_other_maps | SvcFlags::TWO_SCOPES.when(is_split),
         )
     })
-}
-
-fn source(service: u32, range: &IpNet) -> SourcePrefix {
-    let mapped = if range.addr().is_ipv4() {
-        Ip::MAPPED_BITS
-    } else {
-        0
-    };
-    let bits = Source::SERVICE_BITS + mapped + u32::from(range.prefix_len());
-    SourcePrefix {
-        bits,
-        key: Source {
-            service,
-            addr: range.network().into(),
-        },
-    }
 }
 
 fn encode_rows(spec: &ServiceSpec, service: u32) -> Arc<[Backend]> {

@@ -7,6 +7,7 @@ use skep_abi::{SvcFlags, SvcKey};
 use skep_netmodel::sleep::Phase;
 use skep_netmodel::{Algorithm, Backend, BackendState, FrontendAddress, Scope, ServiceSpec};
 
+use crate::service_map::SERVICE_MAPS;
 use crate::show::Show as _;
 use crate::{Difference, Dump, ServiceRow, decode_services};
 
@@ -79,7 +80,10 @@ pub fn verify_services<'a>(
         .filter(|(_, frontend)| frontend.flags.contains(SvcFlags::ADDRESS));
     let whole = whole.map(|(key, _)| (key.show(), WHOLE.to_owned()));
     let found: BTreeMap<String, String> = rows.iter().map(row).chain(whole).collect();
-    let mut differences = crate::port_ranges::verify(&specs, actual);
+    let mut differences: Vec<Difference> = SERVICE_MAPS
+        .iter()
+        .flat_map(|map| map.verify(&specs, actual))
+        .collect();
     for (key, desired) in &wanted {
         let holds = found.get(key).cloned().unwrap_or_default();
         if holds != *desired {

@@ -165,9 +165,9 @@ fn ends(kernel: &Inspector, filter: &Filter) -> Result<Vec<SocketAddr>> {
                 &[row.address]
             };
             ends.extend(
-                addresses.iter().map(|address| {
-                    SocketAddr::new(*address, row.port_range.map_or(row.port, |_| 0))
-                }),
+                addresses
+                    .iter()
+                    .map(|address| SocketAddr::new(*address, row.only_port(row.port).unwrap_or(0))),
             );
             ends.extend(row.backend_ends());
         }

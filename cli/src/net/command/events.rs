@@ -11,25 +11,6 @@ use skep_observe::v1;
 use crate::net::query::context::Context;
 use crate::net::transport::source::Source;
 
-/// Maps that only the daemon writes. The others change with every connection.
-const MAPS: [&str; 14] = [
-    "SVC",
-    "BACKENDS",
-    "SOURCES",
-    "PORT_RANGES",
-    "ENDPOINTS",
-    "IPCACHE",
-    "NODE_ADDRS",
-    // The name of `INTERFACES` that nodes of Skep 0.2 know too.
-    "LINKS",
-    "ROUTE_MTU",
-    "ANNOUNCED",
-    "EGRESS",
-    "IDENTITIES",
-    "BLOCKS",
-    "POLICY",
-];
-
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Values by map and key.
@@ -57,11 +38,19 @@ pub(crate) async fn follow(cx: &Context, map: Option<&str>) -> Result<ExitCode> 
         cx.out.keeps_rows(),
         "map events takes neither filters nor --sort-by: name a map, or use grep"
     );
-    let names: Vec<&str> = map.map_or_else(|| MAPS.to_vec(), |map| vec![map]);
+    let names: Vec<&str> = map.map_or_else(default_maps, |map| vec![map]);
     tokio::select! {
         _ = tokio::signal::ctrl_c() => Ok(ExitCode::SUCCESS),
         ended = poll(cx, &names) => ended,
     }
+}
+
+/// The maps that change with the cluster, by the names that nodes of Skep 0.2 know too.
+fn default_maps<'a>() -> Vec<&'a str> {
+    let followed = skep_abi::MAPS.iter().filter(|map| map.is_in_events);
+    followed
+        .map(|map| map.former_name.unwrap_or(map.name))
+        .collect()
 }
 
 async fn poll(cx: &Context, maps: &[&str]) -> Result<ExitCode> {
@@ -94,12 +83,8 @@ async fn read(source: &Source, maps: &[&str]) -> Result<Entries> {
     let mut all = Entries::new();
     for name in maps {
         let entries: Vec<v1::Entry> = match source.get("entries", &[("map", name)]).await {
-            // Nodes of Skep 0.2 lack this map.
-            Err(error)
-                if maps.len() > 1
-                    && *name == "PORT_RANGES"
-                    && format!("{error:#}").contains("map not found") =>
-            {
+            // Nodes of an earlier version lack the newer maps.
+            Err(error) if maps.len() > 1 && format!("{error:#}").contains("map not found") => {
                 continue;
             }
             entries => entries?,

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context as _, Result};
+use skep_netmodel::PortRange;
 use skep_observe::v1;
 
 use crate::net::name::is_service;
@@ -116,9 +117,11 @@ pub(crate) fn find_backends(rows: Vec<v1::Backend>, target: &str) -> Vec<v1::Bac
 
 /// Whether a port is that of a frontend, or in its range.
 pub(crate) fn has_port(row: &v1::Service, port: u32) -> bool {
-    row.port == port
-        || skep_netmodel::PortRange::parse(&row.port_range)
-            .is_some_and(|range| range.contains(port))
+    row.port == port || port_range(row).is_some_and(|range| range.contains(port))
+}
+
+fn port_range(row: &v1::Service) -> Option<PortRange> {
+    PortRange::parse(row.properties.get("port_range")?)
 }
 
 pub(crate) fn services(rows: &[v1::Service]) -> Text {
@@ -296,10 +299,9 @@ pub(crate) fn service_stats(rows: &[v1::ServiceStats]) -> Text {
 
 /// The port of a frontend, and its range.
 pub(crate) fn ports(one: &v1::Service) -> String {
-    if one.port_range.is_empty() {
-        one.port.to_string()
-    } else {
-        format!("{},{}", one.port, one.port_range)
+    match port_range(one) {
+        Some(range) => format!("{},{range}", one.port),
+        None => one.port.to_string(),
     }
 }
 

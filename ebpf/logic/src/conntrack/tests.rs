@@ -1,5 +1,5 @@
 use proptest::prelude::*;
-use skep_abi::{Tuple, size};
+use skep_abi::{CONNTRACK, Map as _, Tuple};
 
 use super::*;
 
@@ -167,7 +167,7 @@ fn guessed_numbers_neither_complete_a_handshake_nor_shorten_a_timeout() {
 
 #[test]
 fn one_pod_has_200_000_connections_and_its_namespace_leaves_room_for_others() {
-    let rows = size::CONNTRACK as u32;
+    let rows = CONNTRACK::SPEC.entries;
     assert_eq!(exhausted_owner([200_000; 2], 200_000, rows), None);
     assert_eq!(exhausted_owner([211_000; 2], 211_000, rows), Some(1));
     assert_eq!(exhausted_owner([227_000, 1], 227_000, rows), Some(0));

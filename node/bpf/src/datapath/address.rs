@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use skep_abi::{Ip, NODE_OWN, NODE_POD, NODE_SECONDARY};
+use skep_abi::{CONFIG, INTERFACES, Ip, NODE_ADDRS, NODE_OWN, NODE_POD, NODE_SECONDARY};
 
 use crate::datapath::Datapath;
 use crate::error::Error;
@@ -22,7 +22,7 @@ impl Datapath {
     pub fn sync_interfaces(&self, interfaces: &[InterfaceSpec]) -> Result<(), Error> {
         let mut state = self.state();
         let inspector = self.inspect();
-        let table = &inspector.maps.interfaces;
+        let table = &inspector.maps[INTERFACES];
         let is_served = |ifindex: u32| {
             interfaces
                 .iter()
@@ -38,7 +38,7 @@ impl Datapath {
         state.config.secondary_interfaces = secondary().fold(0, |bits, interface| {
             bits | 1 << (interface.ifindex % u64::BITS)
         });
-        inspector.maps.config.put(&0, &state.config)?;
+        inspector.maps[CONFIG].put(&0, &state.config)?;
         let mut outcome = Ok(());
         state.interfaces.clear();
         for interface in interfaces {
@@ -74,7 +74,7 @@ impl Datapath {
     /// Replaces the addresses of a kind. One of the node's own keeps its kind.
     fn replace_addresses(&self, kind: u32, addresses: &[IpAddr]) -> Result<(), Error> {
         let inspector = self.inspect();
-        let table = &inspector.maps.node_addresses;
+        let table = &inspector.maps[NODE_ADDRS];
         let mut missing: HashSet<Ip> = addresses.iter().map(|&address| address.into()).collect();
         for (address, entry) in table.dump()? {
             let is_wanted = (entry == kind || entry == NODE_OWN) && missing.remove(&address);
@@ -94,7 +94,7 @@ impl Datapath {
     pub fn change_foreign_pods(&self, changes: &[(IpAddr, bool)]) -> Result<(), Error> {
         let _one_at_a_time = self.state();
         let inspector = self.inspect();
-        let table = &inspector.maps.node_addresses;
+        let table = &inspector.maps[NODE_ADDRS];
         for &(address, here) in changes {
             let key = address.into();
             // Pods with `hostNetwork` have the node's address.

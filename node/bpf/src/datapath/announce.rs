@@ -7,7 +7,9 @@ use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use nix::sys::socket::{self, AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType};
-use skep_abi::{Announced, AnnouncedKey, ConfigFlags, Egress, Ip, PrefixKey};
+use skep_abi::{
+    ANNOUNCED, Announced, AnnouncedKey, CONFIG, ConfigFlags, EGRESS, Egress, IPCACHE, Ip, PrefixKey,
+};
 use skep_logic::{REPLY_MAX, Reply, Solicitation};
 
 use crate::datapath::Datapath;
@@ -79,13 +81,8 @@ impl Datapath {
             }));
         }
         let inspector = self.inspect();
-        let table = &inspector.maps.announced;
-        let current = table.dump()?.into_iter().map(|(key, _)| key);
-        table.delete_all(
-            &current
-                .filter(|key| !wanted.contains_key(key))
-                .collect::<Vec<_>>(),
-        )?;
+        let table = &inspector.maps[ANNOUNCED];
+        table.retain(|key| wanted.contains_key(key))?;
         table.put_all(
             &wanted
                 .iter()
@@ -108,7 +105,7 @@ impl Datapath {
     /// # Errors
     /// The map cannot be read.
     pub fn is_of_a_node(&self, address: IpAddr) -> Result<bool, Error> {
-        let current = self.inspect().maps.ipcache.get(&PrefixKey {
+        let current = self.inspect().maps[IPCACHE].get(&PrefixKey {
             bits: 128,
             addr: address.into(),
         })?;
@@ -127,14 +124,9 @@ impl Datapath {
     ) -> Result<(), Error> {
         let mut state = self.state();
         let inspector = self.inspect();
-        let table = &inspector.maps.egress;
+        let table = &inspector.maps[EGRESS];
         if is_all {
-            let current = table.dump()?.into_iter().map(|(key, _)| key);
-            table.delete_all(
-                &current
-                    .filter(|key| !changes.contains_key(&(*key).into()))
-                    .collect::<Vec<_>>(),
-            )?;
+            table.retain(|key| changes.contains_key(&(*key).into()))?;
         }
         for (&pod, gateway) in changes {
             match *gateway {
@@ -161,7 +153,7 @@ impl Datapath {
         } else if is_all {
             state.config.flags.remove(ConfigFlags::EGRESS);
         }
-        inspector.maps.config.put(&0, &state.config)
+        inspector.maps[CONFIG].put(&0, &state.config)
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use aya::maps::{MapData, RingBuf};
-use skep_abi::{BackendKey, SUSPECTS};
+use skep_abi::{BackendKey, CONNECTIONS, SUSPECTS};
 use tokio::io::unix::AsyncFd;
 
 use crate::datapath::Datapath;
@@ -73,7 +73,7 @@ impl Datapath {
     ) -> Result<(), Error> {
         let kernel = self.inspect();
         let former = std::mem::take(&mut drift.0);
-        let table = &kernel.maps.connections;
+        let table = &kernel.maps[CONNECTIONS];
         if table.next_batch(&mut None)?.0.is_empty() {
             return Ok(());
         }

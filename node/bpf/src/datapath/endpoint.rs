@@ -6,7 +6,10 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use skep_abi::{Endpoint, EndpointFlags, Ip, Mac, NAME_ENDPOINT, Name, NameKey, PodNetns};
+use skep_abi::{
+    ENDPOINTS, Endpoint, EndpointFlags, Ip, Mac, NAME_ENDPOINT, NAMES, Name, NameKey, POD_NETNS,
+    PodNetns,
+};
 use skep_netmodel::ServiceTranslation;
 
 use crate::datapath::Datapath;
@@ -111,7 +114,7 @@ fn upsert(maps: &Maps, spec: &EndpointSpec, flags: EndpointFlags) -> Result<u32,
         Some((_, existing)) => existing.id,
         None => free_id(maps)?,
     };
-    maps.names.put(
+    maps[NAMES].put(
         &NameKey {
             kind: NAME_ENDPOINT,
             id,
@@ -134,14 +137,14 @@ fn upsert(maps: &Maps, spec: &EndpointSpec, flags: EndpointFlags) -> Result<u32,
         namespace,
     };
     for key in &keys {
-        maps.endpoints.put(key, &endpoint)?;
+        maps[ENDPOINTS].put(key, &endpoint)?;
     }
     // A namespace that is gone has no sockets.
     let cookie = in_netns(&spec.netns, probe::netns_cookie).transpose()?;
     forget_netns(maps, id, cookie)?;
     if let Some(cookie) = cookie {
         let is_per_packet = u32::from(spec.translation == ServiceTranslation::Packet);
-        maps.pod_netns.put(
+        maps[POD_NETNS].put(
             &cookie,
             &PodNetns {
                 endpoint: id,
@@ -158,10 +161,10 @@ fn remove(maps: &Maps, addresses: &[IpAddr]) -> Result<bool, Error> {
     let existing = read_entries(maps, &keys)?;
     for (key, endpoint) in &existing {
         forget_netns(maps, endpoint.id, None)?;
-        maps.endpoints.delete(key)?;
+        maps[ENDPOINTS].delete(key)?;
     }
     for (_, endpoint) in &existing {
-        maps.names.delete(&NameKey {
+        maps[NAMES].delete(&NameKey {
             kind: NAME_ENDPOINT,
             id: endpoint.id,
         })?;
@@ -171,9 +174,9 @@ fn remove(maps: &Maps, addresses: &[IpAddr]) -> Result<bool, Error> {
 
 /// Removes the network namespaces of an endpoint, except the one with the cookie `kept`.
 fn forget_netns(maps: &Maps, id: u32, kept: Option<u64>) -> Result<(), Error> {
-    for (cookie, pod) in maps.pod_netns.dump()? {
+    for (cookie, pod) in maps[POD_NETNS].dump()? {
         if pod.endpoint == id && Some(cookie) != kept {
-            maps.pod_netns.delete(&cookie)?;
+            maps[POD_NETNS].delete(&cookie)?;
         }
     }
     Ok(())
@@ -182,15 +185,14 @@ fn forget_netns(maps: &Maps, id: u32, kept: Option<u64>) -> Result<(), Error> {
 fn read_entries(maps: &Maps, keys: &[Ip]) -> Result<Vec<(Ip, Endpoint)>, Error> {
     let mut existing = Vec::new();
     for key in keys {
-        existing.extend(maps.endpoints.get(key)?.map(|endpoint| (*key, endpoint)));
+        existing.extend(maps[ENDPOINTS].get(key)?.map(|endpoint| (*key, endpoint)));
     }
     Ok(existing)
 }
 
 /// The lowest free id.
 fn free_id(maps: &Maps) -> Result<u32, Error> {
-    let taken: BTreeSet<u32> = maps
-        .endpoints
+    let taken: BTreeSet<u32> = maps[ENDPOINTS]
         .dump()?
         .into_iter()
         .map(|(_, endpoint)| endpoint.id)

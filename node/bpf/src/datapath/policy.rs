@@ -6,7 +6,10 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Instant;
 
-use skep_abi::{Endpoint, EndpointFlags, Ip, NAME_POLICY, Name, NameKey, PolicyEpoch};
+use skep_abi::{
+    CONFIG, DOMAINS, ENDPOINTS, Endpoint, EndpointFlags, Ip, NAME_POLICY, NAMES, Name, NameKey,
+    POLICY_HITS, POLICY_STATE, PolicyEpoch,
+};
 use skep_netmodel::{PolicyDelta, PolicyState};
 use skep_tables::{PolicyDump, PolicyPlan, fits};
 
@@ -87,15 +90,7 @@ impl Datapath {
 }
 
 fn check_fit(maps: &Maps, state: &PolicyState) -> Result<(), Error> {
-    let policy = maps.policy.info()?;
-    let identities = maps.identities.info()?;
-    let blocks = maps.blocks.info()?;
-    let capacity = |map| match map {
-        "POLICY" => policy.max_entries,
-        "IDENTITIES" => identities.max_entries,
-        _ => blocks.max_entries,
-    };
-    Ok(fits(state, capacity)?)
+    fits(state, |map| maps.raw(map).capacity())
 }
 
 /// Around the commit, endpoints are enforced in the directions of both states. Returns whether the
@@ -110,8 +105,8 @@ fn before_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<bo
         .iter()
         .map(|(id, name)| (key(*id), Name::new(name)))
         .collect();
-    maps.names.put_all(&names)?;
-    maps.domains.put_all(
+    maps[NAMES].put_all(&names)?;
+    maps[DOMAINS].put_all(
         &plan
             .domains
             .iter()
@@ -149,14 +144,14 @@ fn after_commit(
         state.enforced.remove(address);
     }
     if plan.changes() > 0 || is_unsettled {
-        let epoch = maps.policy_state.get(&0)?.unwrap_or_default();
+        let epoch = maps[POLICY_STATE].get(&0)?.unwrap_or_default();
         // The seed never changes, because counters are found by it.
         let seed = if epoch.seed == 0 {
             RandomState::new().hash_one(()) as u32 | 1
         } else {
             epoch.seed
         };
-        maps.policy_state.put(
+        maps[POLICY_STATE].put(
             &0,
             &PolicyEpoch {
                 generation: epoch.generation.wrapping_add(1),
@@ -170,19 +165,19 @@ fn after_commit(
 
 fn remove_names(maps: &Maps, plan: &PolicyPlan) -> Result<(), Error> {
     for pattern in &plan.removed_domains {
-        maps.domains.delete(&Name::new(pattern))?;
+        maps[DOMAINS].delete(&Name::new(pattern))?;
     }
     for &id in &plan.removed_names {
-        maps.names.delete(&NameKey {
+        maps[NAMES].delete(&NameKey {
             kind: NAME_POLICY,
             id,
         })?;
     }
     if !plan.removed_names.is_empty() {
         let gone: BTreeSet<u32> = plan.removed_names.iter().copied().collect();
-        for (rule, _) in maps.policy_hits.dump_per_cpu()? {
+        for (rule, _) in maps[POLICY_HITS].dump_per_cpu()? {
             if gone.contains(&rule.policy) {
-                maps.policy_hits.delete(&rule)?;
+                maps[POLICY_HITS].delete(&rule)?;
             }
         }
     }
@@ -191,19 +186,18 @@ fn remove_names(maps: &Maps, plan: &PolicyPlan) -> Result<(), Error> {
 
 fn set_node_flags(state: &mut State, maps: &Maps, flags: EndpointFlags) -> Result<(), Error> {
     state.config.set_node_policy(flags);
-    maps.config.put(&0, &state.config)
+    maps[CONFIG].put(&0, &state.config)
 }
 
 /// Sets each endpoint's flags from the plan, preserving the bits in `kept`.
 fn set_flags(maps: &Maps, plan: &PolicyPlan, kept: EndpointFlags) -> Result<(), Error> {
     for &(address, flags) in &plan.endpoints {
         let slot = Ip::from(address);
-        if let Some(current) = maps
-            .endpoints
+        if let Some(current) = maps[ENDPOINTS]
             .get(&slot)?
             .filter(|endpoint| endpoint.flags != flags | endpoint.flags & kept)
         {
-            maps.endpoints.put(
+            maps[ENDPOINTS].put(
                 &slot,
                 &Endpoint {
                     flags: flags | current.flags & kept,

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use skep_abi::{Config, IPCACHE, Ip, NAME_NODE, Name, NameKey, PrefixKey};
+use skep_abi::{CONFIG, Config, IPCACHE, Ip, NAME_NODE, NAMES, Name, NameKey, PrefixKey};
 use skep_netmodel::{RemoteKind, RemoteSpec};
 use skep_tables::{Difference, RemoteDump, Show as _, plan_remotes};
 
@@ -21,7 +21,7 @@ impl Datapath {
         let ops = self.with_growth(|state, inspector| {
             state.remotes = Some(specs.to_vec());
             state.config.pod_cidrs = own_pod_cidrs(&state.config, specs);
-            inspector.maps.config.put(&0, &state.config)?;
+            inspector.maps[CONFIG].put(&0, &state.config)?;
             sync(&inspector.maps, specs)
         })?;
         self.complete(TableSet::Remotes)?;
@@ -52,15 +52,14 @@ impl Datapath {
 
 fn dump(maps: &Maps) -> Result<RemoteDump, Error> {
     Ok(RemoteDump {
-        remotes: maps.ipcache.dump()?,
-        names: maps
-            .names
+        remotes: maps[IPCACHE].dump()?,
+        names: maps[NAMES]
             .dump()?
             .into_iter()
             .filter(|(key, _)| key.kind == NAME_NODE)
             .map(|(key, name)| (key.id, name.as_str().to_owned()))
             .collect(),
-        capacity: maps.ipcache.info()?.max_entries,
+        capacity: maps[IPCACHE].capacity()?,
     })
 }
 
@@ -94,7 +93,7 @@ fn verify(maps: &Maps, specs: &[RemoteSpec]) -> Result<Vec<Difference>, Error> {
 fn sync(maps: &Maps, specs: &[RemoteSpec]) -> Result<usize, Error> {
     let plan = plan_remotes(specs, &dump(maps)?)?;
     for (id, name) in &plan.names {
-        maps.names.put(
+        maps[NAMES].put(
             &NameKey {
                 kind: NAME_NODE,
                 id: *id,
@@ -103,13 +102,13 @@ fn sync(maps: &Maps, specs: &[RemoteSpec]) -> Result<usize, Error> {
         )?;
     }
     for (key, remote) in &plan.remotes {
-        maps.ipcache.put(key, remote)?;
+        maps[IPCACHE].put(key, remote)?;
     }
     for key in &plan.removed {
-        maps.ipcache.delete(key)?;
+        maps[IPCACHE].delete(key)?;
     }
     for &id in &plan.removed_names {
-        maps.names.delete(&NameKey {
+        maps[NAMES].delete(&NameKey {
             kind: NAME_NODE,
             id,
         })?;

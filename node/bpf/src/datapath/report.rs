@@ -26,7 +26,7 @@ impl Datapath {
     /// # Errors
     /// The history cannot be written.
     pub fn report_waiting(&self, packets: &[(WaitingPacket, WaitEvent)]) -> Result<(), Error> {
-        let history = Table::<RecentKey, Recent>::new(self.pins.require_map(&RECENT)?, RECENT);
+        let history = Table::open(&self.pins, RECENT)?;
         for (packet, what) in packets {
             let event @ FlowEvent {
                 time_ns,

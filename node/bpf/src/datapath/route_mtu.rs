@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use skep_abi::{Ip, RouteKey, RoutePrefix};
+use skep_abi::{CONFIG, Ip, ROUTE_MTU, RouteKey, RoutePrefix};
 use skep_netmodel::{NextHop, RouteMtu};
 
 use crate::datapath::Datapath;
@@ -16,13 +16,13 @@ impl Datapath {
     pub fn sync_route_mtus(&self, routes: &[RouteMtu]) -> Result<(), Error> {
         let mut state = self.state();
         let inspector = self.inspect();
-        let table = &inspector.maps.route_mtus;
+        let table = &inspector.maps[ROUTE_MTU];
         state.config.route_mtu_min = routes
             .iter()
             .filter_map(|route| route.mtu)
             .min()
             .map_or(0, |mtu| mtu.try_into().unwrap_or(u16::MAX));
-        inspector.maps.config.put(&0, &state.config)?;
+        inspector.maps[CONFIG].put(&0, &state.config)?;
         let mut missing: HashMap<RoutePrefix, u32> = routes.iter().map(row).collect();
         for (key, mtu) in table.dump()? {
             match missing.get(&key) {

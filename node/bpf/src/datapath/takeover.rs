@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 
 use skep_abi::{
-    BACKENDS, Backend, ConfigFlags, CtKind, INHERITED, Ip, PARKING_PORT, PROTO_UDP, PodNetns,
-    SCOPE_EXTERNAL, SCOPE_INTERNAL, Svc, SvcKey, Tuple,
+    BACKENDS, ConfigFlags, CtKind, INHERITED, Ip, PARKING_PORT, POD_NETNS, PROTO_UDP, PodNetns,
+    SCOPE_EXTERNAL, SCOPE_INTERNAL, SVC, Svc, SvcKey, Tuple,
 };
 use skep_logic::{is_closed, is_hashed, snat_range};
 
@@ -22,7 +22,6 @@ use crate::kernel::interface::interface_index;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::netfilter::{self, Flow};
 use crate::kernel::stack::in_netns;
-use crate::kernel::table::Table;
 use crate::kernel::{netlink, probe};
 use crate::loader::attach;
 use crate::maintenance::reconnect::reconnect_udp_sockets;
@@ -102,7 +101,7 @@ impl Datapath {
             .iter()
             .filter(|(key, _)| key.proto != PROTO_UDP || key.dst_port.get() != 53)
             .count();
-        Ok(needed.saturating_sub(self.inspect().inherited()?.info()?.max_entries as usize))
+        Ok(needed.saturating_sub(self.inspect().maps[INHERITED].capacity()? as usize))
     }
 
     /// Enters [`Phase::Draining`], unless the datapath only observes.
@@ -156,7 +155,7 @@ impl Datapath {
             return Ok(());
         }
         let kernel = self.inspect();
-        let table = kernel.inherited()?;
+        let table = &kernel.maps[INHERITED];
         let current = table.dump()?;
         if current.is_empty() {
             return self.set_flag(ConfigFlags::INHERITS, false);
@@ -214,18 +213,8 @@ impl Datapath {
                 missing.remove(&ip);
             }
         }
-        let table = &self.inspect().maps.pod_netns;
-        let current: HashSet<u64> = table
-            .dump()?
-            .into_iter()
-            .map(|(cookie, _)| cookie)
-            .collect();
-        table.delete_all(
-            &current
-                .into_iter()
-                .filter(|cookie| !veths.contains_key(cookie))
-                .collect::<Vec<_>>(),
-        )?;
+        let table = &self.inspect().maps[POD_NETNS];
+        table.retain(|cookie| veths.contains_key(cookie))?;
         attach::retain_foreign_pods(&self.pins, |ifindex| {
             veths.values().any(|veth| *veth == ifindex)
         })?;
@@ -249,10 +238,6 @@ impl Datapath {
 }
 
 impl Inspector {
-    fn inherited(&self) -> Result<Table<Tuple, Ip>, Error> {
-        Ok(Table::new(self.pins.require_map(&INHERITED)?, INHERITED))
-    }
-
     fn to_inherit(&self, cookies: &HashMap<Ip, u64>) -> Result<Vec<(Tuple, Ip)>, Error> {
         let mut entries = Vec::new();
         for tuple in self.netfilter_tuples()? {
@@ -275,7 +260,7 @@ impl Inspector {
         let mut entries = self.to_inherit(cookies)?;
         // Most UDP flows are finished DNS queries.
         entries.sort_by_key(|(key, _)| (key.proto == PROTO_UDP, key.dst_port.get() == 53));
-        match self.inherited()?.put_all(&entries) {
+        match self.maps[INHERITED].put_all(&entries) {
             Err(Error::Full(full)) => {
                 tracing::warn!(
                     full.capacity,
@@ -290,7 +275,7 @@ impl Inspector {
     /// The tuples of netfilter's flows to Services that the programs might take for their own.
     fn netfilter_tuples(&self) -> Result<HashSet<Tuple>, Error> {
         let (first, last) = snat_range(&self.config()?, CtKind::SERVICE);
-        let rows = MappedRows::<Backend>::open(&self.pins, &BACKENDS, false)?;
+        let rows = MappedRows::open(&self.pins, &BACKENDS, false)?;
         let mut tuples = HashSet::new();
         let mut frontends = HashMap::new();
         let visited = netfilter::visit_translated(
@@ -340,7 +325,7 @@ impl Inspector {
         let scopes =
             |addr| [SCOPE_EXTERNAL, SCOPE_INTERNAL].map(|scope| SvcKey { addr, scope, ..key });
         let keys = [key.addr, key.addr.any()].into_iter().flat_map(scopes);
-        keys.filter_map(|key| self.maps.services.get(&key).ok()?)
+        keys.filter_map(|key| self.maps[SVC].get(&key).ok()?)
             .collect()
     }
 
@@ -355,7 +340,7 @@ impl Inspector {
     /// The UDP sockets that are parked or connected to a backend. `sock_diag` shows no storage for
     /// UDP, so this includes those that have chosen the backend themselves.
     fn translated_udp(&self, pods: &[PathBuf]) -> Result<Vec<UdpSocketId>, Error> {
-        let rows = MappedRows::<Backend>::open(&self.pins, &BACKENDS, false)?
+        let rows = MappedRows::open(&self.pins, &BACKENDS, false)?
             .load(u32::MAX)
             .into_iter();
         let mut peers: HashSet<_> = rows

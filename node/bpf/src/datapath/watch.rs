@@ -1,7 +1,9 @@
 //! Sets which flow events programs report.
 
 use aya::maps::{MapData, RingBuf};
-use skep_abi::{ConfigFlags, FLOW_EVENTS, FlowEvent, FlowVerdict, FlowWatch, WATCHES_MAX};
+use skep_abi::{
+    CONFIG, ConfigFlags, FLOW_EVENTS, FlowEvent, FlowVerdict, FlowWatch, WATCHES, WATCHES_MAX,
+};
 
 use crate::datapath::Datapath;
 use crate::datapath::reported::Reports;
@@ -46,7 +48,7 @@ impl Datapath {
         let mut state = self.state();
         let maps = self.inspect();
         for (row, watch) in (0..).zip(watches) {
-            maps.maps.watches.put(&row, watch)?;
+            maps.maps[WATCHES].put(&row, watch)?;
         }
         self.reports.lock().watches = *watches;
         let verdicts: FlowVerdict = watches.iter().map(|watch| watch.verdicts.get()).collect();
@@ -58,7 +60,7 @@ impl Datapath {
         );
         if state.config.flags != flags {
             state.config.flags = flags;
-            maps.maps.config.put(&0, &state.config)?;
+            maps.maps[CONFIG].put(&0, &state.config)?;
         }
         Ok(())
     }

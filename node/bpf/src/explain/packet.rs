@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 
 use skep_abi::{
-    AffinityKey, BACKENDS, Be16, CT_INDEX, ConfigFlags, Endpoint, IPCACHE, Ip, Metric, NAME_NODE,
-    NODE_OWN, PROTO_UDP, PrefixKey, Remote, Svc, Tuple,
+    AFFINITY, AffinityKey, BACKENDS, Be16, CT_INDEX, ConfigFlags, EGRESS, Endpoint, INTERFACES,
+    IPCACHE, Ip, Metric, NAME_NODE, NODE_ADDRS, NODE_OWN, PROTO_UDP, PrefixKey, Remote, Svc, Tuple,
 };
 use skep_tables::MapEntry;
 
@@ -171,16 +171,11 @@ impl Explainer<'_> {
                 steps,
             )?));
         }
-        let is_own = self
-            .kernel
-            .maps
-            .node_addresses
-            .get(&seen.source.ip().into())?
-            == Some(NODE_OWN);
+        let is_own = self.kernel.maps[NODE_ADDRS].get(&seen.source.ip().into())? == Some(NODE_OWN);
         let from = (!is_own).then_some((seen.source, ifindex));
         let out = route(seen.destination, seen.proto, from)?.map_or(ifindex, |route| route.ifindex);
         if self.config.flags.contains(ConfigFlags::FOREIGN)
-            && self.kernel.maps.interfaces.get(&out)?.is_none()
+            && self.kernel.maps[INTERFACES].get(&out)?.is_none()
         {
             steps.push(step(
                 at,
@@ -221,10 +216,7 @@ impl Explainer<'_> {
             }));
         }
         let leaves = self.remote(seen.destination.ip())?.is_none();
-        let egress = self
-            .kernel
-            .maps
-            .egress
+        let egress = self.kernel.maps[EGRESS]
             .get(&source)?
             .filter(|egress| leaves && !egress.via.is_none());
         Ok(egress.map(|egress| ("which has its egress address", egress.via.into())))
@@ -362,7 +354,7 @@ impl Explainer<'_> {
             bits: 128,
             addr: address.into(),
         };
-        let Some(remote) = self.kernel.maps.ipcache.get(&key)? else {
+        let Some(remote) = self.kernel.maps[IPCACHE].get(&key)? else {
             return Ok(None);
         };
         let name = self.name(NAME_NODE, remote.id);
@@ -375,7 +367,7 @@ impl Explainer<'_> {
 
     /// Whether packets of this prefix come through the tunnel.
     pub(super) fn is_tunnelled(&self, address: IpAddr) -> Result<bool, Error> {
-        let remote: Option<Remote> = self.kernel.maps.ipcache.get(&PrefixKey {
+        let remote: Option<Remote> = self.kernel.maps[IPCACHE].get(&PrefixKey {
             bits: 128,
             addr: address.into(),
         })?;
@@ -536,7 +528,7 @@ impl Explainer<'_> {
         let affinity = if frontend.affinity_timeout_s == 0 {
             None
         } else {
-            self.kernel.maps.affinity.get(&key)?
+            self.kernel.maps[AFFINITY].get(&key)?
         };
         match affinity {
             Some(last) => self.trial.affinity.put(&key, &last)?,

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use skep_abi::{
-    ACTION_PASS, EndpointFlags, Metric, NAME_POLICY, NODE_OWN, POLICY, POLICY_EGRESS,
-    POLICY_INGRESS, PolicyRow, PolicyRule, TIER_NETWORK_POLICY,
+    ACTION_PASS, EndpointFlags, IDENTITIES, Metric, NAME_POLICY, NODE_ADDRS, NODE_OWN, POLICY,
+    POLICY_EGRESS, POLICY_INGRESS, PolicyRow, PolicyRule, TIER_NETWORK_POLICY,
 };
 
 use super::frame::Ends;
@@ -29,7 +29,7 @@ impl Explainer<'_> {
             )
         };
         let is_nodes =
-            from_stack && self.kernel.maps.node_addresses.get(&from.into())? == Some(NODE_OWN);
+            from_stack && self.kernel.maps[NODE_ADDRS].get(&from.into())? == Some(NODE_OWN);
         let egress = flags(from)?.contains(EndpointFlags::EGRESS_POLICY);
         let ingress = flags(to)?.contains(EndpointFlags::INGRESS_POLICY) && !is_nodes;
         if egress && !self.evaluate_direction(from, POLICY_EGRESS, ends, steps)? {
@@ -145,14 +145,13 @@ impl Explainer<'_> {
         }
         let maps = &self.kernel.maps;
         let version = self.kernel.maps.version()?;
-        let subject = maps.identities.get_at(&pod.into(), version)?.identity;
+        let subject = maps[IDENTITIES].get_at(&pod.into(), version)?.identity;
         let direction = if ingress {
             POLICY_INGRESS
         } else {
             POLICY_EGRESS
         };
-        let rows = maps
-            .policy
+        let rows = maps[POLICY]
             .dump_at(version)?
             .filter(|(_, row)| row.other.tier() == TIER_NETWORK_POLICY);
         let own = rows.filter(|(prefix, _)| {

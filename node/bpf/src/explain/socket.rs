@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
     AFFINITY, Affinity, AffinityKey, BACKENDS, Backend, BackendKey, Be16, Config, Ip, MaglevRow,
-    Metric, NAME_SERVICE, NODE_OWN, PORT_RANGES, PROTO_UDP, PortPrefix, RangeTarget, RemoteFlags,
-    SCOPE_EXTERNAL, SVC, Svc, SvcFlags, SvcKey,
+    Metric, NAME_SERVICE, NODE_ADDRS, NODE_OWN, PORT_RANGES, PROTO_UDP, PortPrefix, RangeTarget,
+    RemoteFlags, SCOPE_EXTERNAL, SVC, Svc, SvcFlags, SvcKey,
 };
 use skep_logic::{
     Previous, Selected, Selection, Tables, find, is_hashed, is_service_address, pick, socket_hash,
@@ -52,8 +52,7 @@ impl Lookup<'_> {
 
 impl Tables for Lookup<'_> {
     fn service(&self, key: &SvcKey, into: &mut Svc) -> bool {
-        self.maps
-            .services
+        self.maps[SVC]
             .get(key)
             .ok()
             .flatten()
@@ -62,16 +61,14 @@ impl Tables for Lookup<'_> {
     }
 
     fn port_range(&self, key: &SvcKey) -> Option<RangeTarget> {
-        self.maps
-            .port_ranges
+        self.maps[PORT_RANGES]
             .get(&PortPrefix::of(key))
             .ok()
             .flatten()
     }
 
     fn is_of_any_node(&self, addr: &Ip) -> bool {
-        self.maps
-            .node_addresses
+        self.maps[NODE_ADDRS]
             .get(addr)
             .is_ok_and(|kind| kind.is_some())
             || self
@@ -96,7 +93,7 @@ impl Tables for Lookup<'_> {
         if addr.is_loopback() {
             return self.in_node;
         }
-        self.maps.node_addresses.get(addr).ok().flatten() == Some(NODE_OWN)
+        self.maps[NODE_ADDRS].get(addr).ok().flatten() == Some(NODE_OWN)
             || (self.inside
                 && !self.in_node
                 && self
@@ -138,7 +135,7 @@ impl Tables for Lookup<'_> {
     }
 
     fn affinity(&self, key: &AffinityKey) -> Option<Affinity> {
-        self.maps.affinity.get(key).ok().flatten()
+        self.maps[AFFINITY].get(key).ok().flatten()
     }
 
     fn keep_affinity(&self, _key: &AffinityKey, _last: &Affinity) {}
@@ -246,7 +243,7 @@ impl Explainer<'_> {
                 ));
                 return Ok(Ok(vec![asked]));
             }
-            let current = self.kernel.maps.services.get(&whole)?.unwrap_or_default();
+            let current = self.kernel.maps[SVC].get(&whole)?.unwrap_or_default();
             let decision = "the Service IP does not expose this port";
             steps.push(step(at, decision, vec![entry(SVC.name, &whole, &current)]));
             return Ok(Err(refused(asked, Metric::Rejected)));
@@ -327,7 +324,7 @@ impl Explainer<'_> {
         let kept = if frontend.affinity_timeout_s == 0 {
             None
         } else {
-            self.kernel.maps.affinity.get(&current)?
+            self.kernel.maps[AFFINITY].get(&current)?
         };
         let is_kept = chosen.len() == 1 && count > 1;
         entries.extend(

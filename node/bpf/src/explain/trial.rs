@@ -3,57 +3,30 @@
 //! The copy runs the same code on the same tables, but has private copies of the maps that programs
 //! write: connections, affinity, counters and the like. A test run thus decides as the
 //! attached program does, without affecting any connection. A simulation would be a second
-//! datapath, and go stale. A new map is private to the copy unless `READ` lists it.
+//! datapath, and go stale. Each map's declaration says whether it is shared or private.
 
 use std::fs;
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use skep_abi::{
-    AFFINITY, ANNOUNCED, Affinity, AffinityKey, BACKENDS, BLOCKS, CONFIG, CONNTRACK, CT_COUNTS,
-    CT_INDEX, ConfigFlags, Counter, CtCounts, CtEntry, CtRow, DOMAINS, EGRESS, ENDPOINTS,
-    IDENTITIES, INTERFACES, IPCACHE, MAGLEV, MAPS, METRICS, MapKind, MapSpec, Metric, NODE_ADDRS,
-    POLICY, POLICY_STATE, POLICY_VERSION, PORT_RANGES, RESOLVED, ROUTE_MTU, SOURCES, SVC, Tuple,
-    WRITES,
+    AFFINITY, Affinity, AffinityKey, CONFIG, CONNTRACK, CT_INDEX, ConfigFlags, Counter, CtEntry,
+    CtRow, InExplain, MAPS, METRICS, MapKind, MapSpec, Metric, Tuple,
 };
 
 use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::pin::{Pins, TRIALS};
+use crate::kernel::raw_map::RawMap;
 use crate::kernel::sys;
 use crate::kernel::table::Table;
-use crate::loader::grow::copy_rows;
 use crate::loader::layout::create_map;
 use crate::loader::load::Programs;
 
 /// The tc programs. The kernel has no test run for socket programs.
 const PROGRAMS: [&str; 4] = ["pod_egress", "pod_ingress", "host_ingress", "host_egress"];
-
-/// Maps that programs only read, apart from the time of use in `RESOLVED`.
-const READ: [MapSpec; 20] = [
-    ENDPOINTS,
-    WRITES,
-    SVC,
-    BACKENDS,
-    MAGLEV,
-    SOURCES,
-    PORT_RANGES,
-    IPCACHE,
-    NODE_ADDRS,
-    INTERFACES,
-    ROUTE_MTU,
-    ANNOUNCED,
-    EGRESS,
-    IDENTITIES,
-    BLOCKS,
-    POLICY,
-    POLICY_VERSION,
-    POLICY_STATE,
-    DOMAINS,
-    RESOLVED,
-];
 
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 
@@ -87,14 +60,11 @@ impl Trial {
         let dir = Dir::create(kernel.pins.dir())?;
         let pins = Pins::new(&dir.0);
         for spec in MAPS.iter().filter(|spec| spec.kind != MapKind::SkStorage) {
-            let map = if READ.contains(spec) {
-                kernel.pins.require_map(spec)?
-            } else {
-                copy(kernel, spec)?
-            };
+            let map = for_trial(kernel, spec)?;
             sys::pin(map.as_fd(), &pins.map(spec))
                 .context(|| format!("pin a copy of map {}", spec.name))?;
         }
+        silence(&pins)?;
         let programs = Programs::load_some(&pins, |name| PROGRAMS.contains(&name))?;
         let cpus = aya::util::nr_cpus().map_err(|(path, source)| Error::Sys {
             what: format!("read {path}"),
@@ -103,10 +73,10 @@ impl Trial {
         Ok(Self {
             programs,
             cpus,
-            metrics: Table::new(pins.require_map(&METRICS)?, METRICS),
-            ct_index: Table::new(pins.require_map(&CT_INDEX)?, CT_INDEX),
+            metrics: Table::open(&pins, METRICS)?,
+            ct_index: Table::open(&pins, CT_INDEX)?,
             ct_rows: MappedRows::open(&pins, &CONNTRACK, false)?,
-            affinity: Table::new(pins.require_map(&AFFINITY)?, AFFINITY),
+            affinity: Table::open(&pins, AFFINITY)?,
         })
     }
 
@@ -152,26 +122,27 @@ impl Trial {
     }
 }
 
-/// A map with the same layout, and the entries that affect new connections.
-fn copy(kernel: &Inspector, spec: &MapSpec) -> Result<OwnedFd, Error> {
-    let what = || format!("copy map {}", spec.name);
-    let info: sys::MapInfo = sys::info(kernel.pins.require_map(spec)?.as_fd()).context(what)?;
-    let map = create_map(spec, info.max_entries).context(what)?;
-    let into = map.try_clone().context(what)?;
-    match *spec {
-        CONNTRACK => copy_rows::<CtRow>(&kernel.pins, spec, map.as_fd(), info.max_entries)?,
-        CT_COUNTS => copy_rows::<CtCounts>(&kernel.pins, spec, map.as_fd(), info.max_entries)?,
-        CT_INDEX => kernel.maps.ct_index.copy_to(into)?,
-        CONFIG => {
-            let mut config = kernel.maps.config.get(&0)?.unwrap_or_default();
-            config
-                .flags
-                .remove(ConfigFlags::DEBUG | ConfigFlags::WATCHED | ConfigFlags::FOLLOWED);
-            Table::new(into, CONFIG).put(&0u32, &config)?;
-        }
-        _ => {}
+/// The map that test runs use in place of one of the node.
+fn for_trial(kernel: &Inspector, spec: &MapSpec) -> Result<RawMap, Error> {
+    if spec.in_explain == InExplain::Shared {
+        return RawMap::open(&kernel.pins, spec);
     }
-    Ok(map)
+    let original = kernel.maps.raw(spec);
+    let private =
+        create_map(spec, original.capacity()?).context(|| format!("copy map {}", spec.name))?;
+    let private = RawMap::new(private, spec);
+    if spec.in_explain == InExplain::Copied {
+        original.copy_to(&private)?;
+    }
+    Ok(private)
+}
+
+/// Turns off debug lines and flow events in the copy of `CONFIG`.
+fn silence(pins: &Pins) -> Result<(), Error> {
+    let table = Table::open(pins, CONFIG)?;
+    let mut config = table.get(&0)?.unwrap_or_default();
+    config.flags -= ConfigFlags::DEBUG | ConfigFlags::WATCHED | ConfigFlags::FOLLOWED;
+    table.put(&0, &config)
 }
 
 /// A directory for pins, which is removed on drop.

@@ -11,8 +11,8 @@ use std::time::Duration;
 use netlink_packet_sock_diag::constants::TCP_SYN_SENT;
 use netlink_packet_sock_diag::inet::StateFlags;
 use skep_abi::{
-    CT_TICK_BITS, CtKind, CtRow, CtState, CtStatusFlags, FlowVerdict, LAST_USED, PROTO_TCP,
-    PROTO_UDP, RECENT, RECENT_GAP_ROW, RECENT_RATES, Recent, RecentKey, RemoteFlags, SOCK_ORIGIN,
+    CT_TICK_BITS, CtKind, CtRow, CtState, CtStatusFlags, ENDPOINTS, FlowVerdict, LAST_USED,
+    PROTO_TCP, PROTO_UDP, RECENT, RECENT_GAP_ROW, RECENT_RATES, RemoteFlags, SOCK_ORIGIN, SVC,
     SockOrigin, last_used_row,
 };
 use skep_netmodel::ServiceSpec;
@@ -27,7 +27,6 @@ use crate::kernel::interface::interface_index;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::sock_diag::Query;
 use crate::kernel::stack::in_netns;
-use crate::kernel::table::Table;
 
 /// The states in which a client may still get data. Connected UDP sockets are established too.
 const OPEN: StateFlags = StateFlags::SYN_SENT
@@ -110,9 +109,7 @@ impl Inspector {
         else {
             return Ok(None);
         };
-        Ok(self
-            .maps
-            .services
+        Ok(self.maps[SVC]
             .get(&key)?
             .filter(|it| decode_phase(it) == Some(phase))
             .map(|it| it.service))
@@ -123,9 +120,7 @@ impl Inspector {
     /// # Errors
     /// The map cannot be read.
     pub fn still_waits(&self, packet: &WaitingPacket) -> Result<bool, Error> {
-        Ok(self
-            .maps
-            .services
+        Ok(self.maps[SVC]
             .get(&packet.frontend)?
             .is_some_and(|it| it.service == packet.service && it.makes_wait()))
     }
@@ -136,7 +131,7 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn deliveries(&self) -> Result<Deliveries, Error> {
-        let history = Table::<RecentKey, Recent>::new(self.pins.require_map(&RECENT)?, RECENT);
+        let history = &self.maps[RECENT];
         let mut entries = history.dump()?;
         let mut last_ns = HashMap::new();
         entries.sort_unstable_by_key(|(_, recent)| recent.time_ns);
@@ -152,10 +147,9 @@ impl Inspector {
         // The kernel evicts entries before the map is full, and only roughly by their age.
         let evicted_ns = entries
             .iter()
-            .nth_back(history.info()?.max_entries as usize / 2)
+            .nth_back(history.capacity()? as usize / 2)
             .map_or(0, |(_, it)| it.time_ns);
-        let gap = Table::<u32, u32>::new(self.pins.require_map(&RECENT_RATES)?, RECENT_RATES)
-            .get(&RECENT_GAP_ROW)?;
+        let gap = &self.maps[RECENT_RATES].get(&RECENT_GAP_ROW)?;
         let gap_ns = u64::from(gap.unwrap_or(0)).saturating_mul(60_000_000_000);
         Ok(Deliveries {
             last_ns,
@@ -169,7 +163,7 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn undelivered(&self, deliveries: &Deliveries, backend: IpAddr) -> Result<Duration, Error> {
-        if self.maps.endpoints.get(&backend.into())?.is_some() {
+        if self.maps[ENDPOINTS].get(&backend.into())?.is_some() {
             let last_ns = deliveries
                 .last_ns
                 .get(&backend)

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
-use skep_abi::NAME_SERVICE;
+use skep_abi::{AFFINITY, NAME_SERVICE, SVC};
 use skep_tables::client;
 
 use crate::error::Error;
@@ -34,14 +34,12 @@ impl Inspector {
     /// A map cannot be read.
     pub fn affinity(&self) -> Result<Vec<AffinityRow>, Error> {
         let names = self.names(NAME_SERVICE)?;
-        let frontends = self.maps.services.dump()?.into_iter();
+        let frontends = self.maps[SVC].dump()?.into_iter();
         let timeouts: HashMap<u32, u32> = frontends
             .map(|(_, frontend)| (frontend.service, frontend.affinity_timeout_s))
             .collect();
         let now = now_ns();
-        let rows = self
-            .maps
-            .affinity
+        let rows = self.maps[AFFINITY]
             .dump()?
             .into_iter()
             .map(|(key, affinity)| {

@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use skep_abi::{Be16, CtKind, CtState, CtStatusFlags, Ip, PROTO_TCP, PrefixKey, SockFlags};
+use skep_abi::{
+    Be16, CtKind, CtState, CtStatusFlags, ENDPOINTS, IPCACHE, Ip, NODE_ADDRS, PROTO_TCP, PrefixKey,
+    SockFlags,
+};
 
 use crate::error::Error;
 use crate::inspect::Inspector;
@@ -40,18 +43,12 @@ impl Inspector {
     /// A map cannot be read.
     pub fn locate(&self, address: IpAddr) -> Result<Location, Error> {
         let addr = address.into();
-        let node = self
-            .maps
-            .ipcache
+        let node = self.maps[IPCACHE]
             .get(&PrefixKey { bits: 128, addr })?
             .map(|remote| remote.node);
         let node = node.filter(|node| !node.is_none());
-        let is_local = self.maps.endpoints.get(&addr)?.is_some()
-            || self
-                .maps
-                .node_addresses
-                .get(&node.unwrap_or(addr))?
-                .is_some();
+        let is_local = self.maps[ENDPOINTS].get(&addr)?.is_some()
+            || self.maps[NODE_ADDRS].get(&node.unwrap_or(addr))?.is_some();
         Ok(if is_local {
             Location::Local
         } else {

@@ -43,12 +43,8 @@ impl Inspector {
     fn ring_pressure(&self, spec: &MapSpec) -> Result<f64, Error> {
         // SAFETY: the call takes no pointer.
         let words_per_page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as u32 / 8;
-        let map = self.pins.require_map(spec)?;
-        let as_words = MapSpec {
-            value_size: 8,
-            ..*spec
-        };
-        let words = MappedRows::<u64>::new(map.as_fd(), &as_words, words_per_page + 1, false)?;
+        let map = self.maps.raw(spec);
+        let words = MappedRows::<u64>::new(map.as_fd(), spec.name, words_per_page + 1, false)?;
         let [produced, consumed] = [words_per_page, 0].map(|at| words.get(at).unwrap_or(0));
         Ok(produced.saturating_sub(consumed) as f64 / f64::from(spec.entries))
     }

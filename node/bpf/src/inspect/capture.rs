@@ -82,7 +82,7 @@ impl Inspector {
         );
         let mut ring = open_ring(&self.pins, &PACKETS)?;
         while ring.next().is_some() {}
-        let filter = Table::new(self.pins.require_map(&CAPTURE_FILTER)?, CAPTURE_FILTER);
+        let filter = Table::open(&self.pins, CAPTURE_FILTER)?;
         Ok(PacketCapture {
             settings,
             filter,
@@ -103,14 +103,7 @@ impl PacketCapture {
             ..SvcKey::address(end.ip().into())
         };
         let wanted: HashSet<SvcKey> = ends.iter().map(key).collect();
-        let stale: Vec<_> = self
-            .filter
-            .dump()?
-            .into_iter()
-            .map(|(key, _)| key)
-            .filter(|key| !wanted.contains(key))
-            .collect();
-        self.filter.delete_all(&stale)?;
+        self.filter.retain(|key| wanted.contains(key))?;
         self.filter
             .put_all(&wanted.into_iter().map(|key| (key, 0)).collect::<Vec<_>>())?;
         self.set_end(now_ns().saturating_add(LEASE_NS));

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
-    Be16, CONNTRACK, CT_COUNTS, CT_TICK_BITS, CtCounts, CtEntry, CtEntryFlags, CtRow,
+    Be16, CONNTRACK, CT_COUNTS, CT_INDEX, CT_TICK_BITS, CtEntry, CtEntryFlags, CtRow,
     CtStatusFlags, CtVerdict, NAME_SERVICE, Tuple, ZONE_NODE,
 };
 use skep_logic::{snat_range, ticks_left};
@@ -162,7 +162,7 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn connection_counts(&self) -> Result<ConnectionCounts, Error> {
-        let both = MappedRows::<CtCounts>::open(&self.pins, &CT_COUNTS, false)?
+        let both = MappedRows::open(&self.pins, &CT_COUNTS, false)?
             .get(0)
             .map(|it| [it.charged, it.used]);
         let [open, used] = both
@@ -230,7 +230,7 @@ impl Inspector {
         if used == 0 {
             return Ok(None);
         }
-        let rows = MappedRows::<CtRow>::open(&self.pins, &CONNTRACK, false)?;
+        let rows = MappedRows::open(&self.pins, &CONNTRACK, false)?;
         if used > rows.len() / 4 {
             rows.populate();
         }
@@ -240,7 +240,7 @@ impl Inspector {
             first.to_ne_bytes().get(at).copied().unwrap_or(0)
         }));
         while count > 0 {
-            let (mut batch, is_last) = self.maps.ct_index.next_batch(&mut cursor)?;
+            let (mut batch, is_last) = self.maps[CT_INDEX].next_batch(&mut cursor)?;
             batch.retain(|(_, entry)| !entry.flags.contains(CtEntryFlags::REPLY));
             // In a loop of their own, the rows' cache misses overlap.
             let found: Vec<_> = batch.iter().map(|(_, entry)| rows.get(entry.row)).collect();

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use skep_abi::{Ip, NAME_ENDPOINT, NAME_SERVICE, NameKey};
+use skep_abi::{CONFIG, ENDPOINTS, Ip, NAME_ENDPOINT, NAME_SERVICE, NAMES, NameKey};
 
 use crate::error::Error;
 use crate::inspect::Inspector;
@@ -18,7 +18,7 @@ impl Inspector {
     /// # Errors
     /// The map cannot be read.
     pub fn service_name(&self, id: u32) -> Result<Option<String>, Error> {
-        let name = self.maps.names.get(&NameKey {
+        let name = self.maps[NAMES].get(&NameKey {
             kind: NAME_SERVICE,
             id,
         })?;
@@ -51,10 +51,10 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn pod_name(&self, address: IpAddr) -> Result<Option<String>, Error> {
-        let Some(endpoint) = self.maps.endpoints.get(&Ip::from(address))? else {
+        let Some(endpoint) = self.maps[ENDPOINTS].get(&Ip::from(address))? else {
             return Ok(None);
         };
-        let name = self.maps.names.get(&NameKey {
+        let name = self.maps[NAMES].get(&NameKey {
             kind: NAME_ENDPOINT,
             id: endpoint.id,
         })?;
@@ -66,7 +66,7 @@ impl Inspector {
     /// # Errors
     /// The map cannot be read.
     pub fn own_netns(&self, v4: bool) -> Result<(u64, Option<IpAddr>), Error> {
-        let config = self.maps.config.get(&0)?.unwrap_or_default();
+        let config = self.maps[CONFIG].get(&0)?.unwrap_or_default();
         let address = if v4 { config.node_v4 } else { config.node_v6 };
         Ok((
             config.netns_cookie,

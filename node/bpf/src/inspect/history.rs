@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use skep_abi::{
-    FlowEvent, FlowVerdict, FlowWatch, Ip, NODE_OWN, PROTO_SCTP, PROTO_TCP, PROTO_UDP, PrefixKey,
-    RECENT, RECENT_GAP_ROW, RECENT_RATES, Recent, RecentKey, RemoteFlags, SvcKey,
+    ENDPOINTS, FlowEvent, FlowVerdict, FlowWatch, IDENTITIES, IPCACHE, Ip, NODE_ADDRS, NODE_OWN,
+    PROTO_SCTP, PROTO_TCP, PROTO_UDP, PrefixKey, RECENT, RECENT_GAP_ROW, RECENT_RATES, Recent,
+    RecentKey, RemoteFlags, SVC, SvcKey,
 };
 use skep_netmodel::{Connection, Observed, Owner};
 
@@ -16,7 +17,6 @@ use crate::inspect::Inspector;
 use crate::inspect::sockets::tcp_connections;
 use crate::kernel::clock::now_ns;
 use crate::kernel::stack::in_netns;
-use crate::kernel::table::Table;
 
 /// The different connections that a node reports for a preview or a suggestion. Further ones are
 /// left out, and the result says so.
@@ -38,7 +38,7 @@ impl Inspector {
         since: Duration,
         watch: &FlowWatch,
     ) -> Result<Vec<(FlowEvent, u32)>, Error> {
-        let table = Table::<RecentKey, Recent>::new(self.pins.require_map(&RECENT)?, RECENT);
+        let table = &self.maps[RECENT];
         let now = now_ns();
         let of_any_service = FlowWatch {
             services: Default::default(),
@@ -127,8 +127,7 @@ impl Inspector {
         }
         let (open, frontends) = self.open_tuples(pods, has_node)?;
         let room = OBSERVED_MAX.saturating_sub(ages.len());
-        let gap = Table::<u32, u32>::new(self.pins.require_map(&RECENT_RATES)?, RECENT_RATES)
-            .get(&RECENT_GAP_ROW)?;
+        let gap = &self.maps[RECENT_RATES].get(&RECENT_GAP_ROW)?;
         let begin = Duration::from_nanos(now).saturating_sub(since);
         let has_gaps = Duration::from_mins(gap.unwrap_or(0).into()) > begin;
         // The kernel begins to evict entries before the map is full.
@@ -219,7 +218,7 @@ impl Inspector {
             .filter(|row| !row.service.is_empty())
         {
             let [from, to] = row.before;
-            if self.maps.endpoints.get(&from.ip().into())?.is_some() {
+            if self.maps[ENDPOINTS].get(&from.ip().into())?.is_some() {
                 backends.insert(row.before, row.after[1]);
             } else if has_node
                 && matches!(
@@ -237,9 +236,7 @@ impl Inspector {
             .filter(|[from, _]| !from.ip().is_loopback())
         {
             let to = backends.get(&ends).copied().unwrap_or(to);
-            if self
-                .maps
-                .services
+            if self.maps[SVC]
                 .get(&SvcKey::address(to.ip().into()))?
                 .is_none()
                 || self.owner(to.ip())? != Owner::Other
@@ -257,10 +254,10 @@ impl Inspector {
     /// Whether an address is that of a pod on this node, including a pod that has been deleted.
     fn is_local_pod(&self, addr: Ip) -> Result<bool, Error> {
         let maps = &self.maps;
-        Ok(match maps.ipcache.get(&PrefixKey { bits: 128, addr })? {
-            _ if maps.endpoints.get(&addr)?.is_some() => true,
+        Ok(match maps[IPCACHE].get(&PrefixKey { bits: 128, addr })? {
+            _ if maps[ENDPOINTS].get(&addr)?.is_some() => true,
             Some(remote) if remote.flags.contains(RemoteFlags::PODS) => {
-                maps.node_addresses.get(&remote.node)? == Some(NODE_OWN)
+                maps[NODE_ADDRS].get(&remote.node)? == Some(NODE_OWN)
             }
             _ => false,
         })
@@ -269,11 +266,11 @@ impl Inspector {
     fn owner(&self, address: IpAddr) -> Result<Owner, Error> {
         let maps = &self.maps;
         let addr = Ip::from(address);
-        Ok(match maps.ipcache.get(&PrefixKey { bits: 128, addr })? {
+        Ok(match maps[IPCACHE].get(&PrefixKey { bits: 128, addr })? {
             Some(remote) if remote.flags.contains(RemoteFlags::PODS) => Owner::Pod,
-            _ if maps.node_addresses.get(&addr)? == Some(NODE_OWN) => Owner::Node,
+            _ if maps[NODE_ADDRS].get(&addr)? == Some(NODE_OWN) => Owner::Node,
             // Policies know no other address outside the pod CIDRs.
-            _ if maps.identities.get_at(&addr, maps.version()?)?.identity != 0 => Owner::Dns,
+            _ if maps[IDENTITIES].get_at(&addr, maps.version()?)?.identity != 0 => Owner::Dns,
             _ => Owner::Other,
         })
     }

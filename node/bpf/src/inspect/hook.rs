@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::AsFd as _;
 use std::path::Path;
 
-use skep_abi::ConfigFlags;
+use skep_abi::{ConfigFlags, INTERFACES};
 use skep_tables::Difference;
 
 use crate::error::{Context as _, Error};
@@ -173,9 +173,7 @@ impl Inspector {
         let config = self.config()?;
         for (ifindex, (place, hooks)) in self.interfaces_with_programs(config.overlay)? {
             let is_shared = config.flags.contains(ConfigFlags::FOREIGN)
-                || self
-                    .maps
-                    .interfaces
+                || self.maps[INTERFACES]
                     .get(&ifindex)?
                     .is_some_and(|interface| interface.is_secondary != 0);
             for &(prefix, program, attach_type) in hooks {
@@ -226,9 +224,7 @@ impl Inspector {
                 &AT_UPLINK[..]
             }
         };
-        let uplinks = self
-            .maps
-            .interfaces
+        let uplinks = self.maps[INTERFACES]
             .dump()?
             .into_iter()
             .map(|(ifindex, _)| (ifindex, expected(ifindex)));

@@ -5,7 +5,7 @@ use skep_abi::{Counter, KERNEL_DROPS, KERNEL_LAYOUT, KernelLayout};
 use crate::error::Error;
 use crate::inspect::Inspector;
 use crate::kernel::drop_reasons::DROP_REASONS;
-use crate::kernel::table::{Table, possible_cpus};
+use crate::kernel::raw_map::possible_cpus;
 
 /// The kernel's drops on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,19 +26,12 @@ impl Inspector {
             Ok(reasons) => &reasons.names,
             Err(cause) => return Ok(KernelDrops::Untraced(cause)),
         };
-        let Some(layout) = self.pins.open_map(&KERNEL_LAYOUT)? else {
-            return Ok(KernelDrops::Untraced(
-                "the node runs an older version of Skep",
-            ));
-        };
-        if Table::<u32, KernelLayout>::new(layout, KERNEL_LAYOUT).get(&0)?
-            == Some(KernelLayout::default())
-        {
+        if self.maps[KERNEL_LAYOUT].get(&0)? == Some(KernelLayout::default()) {
             return Ok(KernelDrops::Untraced(
                 "the kernel does not allow tracing; see the node's log",
             ));
         }
-        let table = Table::<u32, Counter>::new(self.pins.require_map(&KERNEL_DROPS)?, KERNEL_DROPS);
+        let table = &self.maps[KERNEL_DROPS];
         let cpus = possible_cpus()?;
         let mut rows = Vec::new();
         for (row, name) in names {

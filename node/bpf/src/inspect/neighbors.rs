@@ -1,5 +1,7 @@
 //! The node's neighbour table.
 
+use skep_abi::CONFIG;
+
 use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
 use crate::kernel::probe;
@@ -20,7 +22,7 @@ impl Inspector {
     /// Fails unless the calling thread is in the node's network namespace.
     pub(crate) fn require_node_netns(&self) -> Result<(), Error> {
         let own = probe::netns_cookie()?;
-        let config = self.maps.config.get(&0)?.unwrap_or_default();
+        let config = self.maps[CONFIG].get(&0)?.unwrap_or_default();
         if config.netns_cookie == own {
             Ok(())
         } else {

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
-    ACTION_DENY, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, Be16, BlockKey, BlockPrefix, EndpointFlags,
-    Ip, Metric, NAME_POLICY, NODE_OWN, NameKey, PEER_ANY_POD, PEER_ANYONE, PEER_OTHER_NODES,
-    PEER_UNKNOWN_POD, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, PolicyKey,
-    PolicyPrefix, PolicyRow, PolicyRule, RemoteFlags, SUBJECT_NODE,
+    ACTION_DENY, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCKS, Be16, BlockKey, BlockPrefix, DOMAINS,
+    ENDPOINTS, EndpointFlags, IDENTITIES, Ip, Metric, NAME_POLICY, NAMES, NODE_ADDRS, NODE_OWN,
+    NameKey, PEER_ANY_POD, PEER_ANYONE, PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY, POLICY_AUDIT,
+    POLICY_BITS, POLICY_EGRESS, POLICY_HITS, POLICY_INGRESS, PolicyKey, PolicyPrefix, PolicyRow,
+    PolicyRule, RESOLVED, RemoteFlags, SUBJECT_NODE,
 };
 use skep_netmodel::{PolicyState, ServiceSpec};
 use skep_tables::{
@@ -27,9 +28,7 @@ impl Inspector {
     pub fn policy_ids(&self) -> Result<Vec<(u32, String)>, Error> {
         let names = self.names(NAME_POLICY)?;
         // `RESOLVED` outlives the patterns, whose ids must not come to mean something else.
-        let used: BTreeSet<u32> = self
-            .maps
-            .resolved
+        let used: BTreeSet<u32> = self.maps[RESOLVED]
             .dump()?
             .into_iter()
             .flat_map(|(_, value)| value.patterns)
@@ -47,7 +46,7 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn policy(&self) -> Result<Vec<PolicyEntry>, Error> {
-        let hits = self.maps.policy_hits.dump_per_cpu()?.into_iter();
+        let hits = self.maps[POLICY_HITS].dump_per_cpu()?.into_iter();
         let hits = hits
             .map(|(rule, per_cpu)| (rule, per_cpu.iter().sum()))
             .collect();
@@ -119,9 +118,7 @@ impl Inspector {
     }
 
     pub(crate) fn rule_text(&self, rule: PolicyRule, direction: u8) -> Result<String, Error> {
-        let name = self
-            .maps
-            .names
+        let name = self.maps[NAMES]
             .get(&NameKey {
                 kind: NAME_POLICY,
                 id: rule.policy,
@@ -146,14 +143,14 @@ impl Inspector {
             [from, to.ip()]
         }
         .map(Ip::from);
-        let pod = maps.identities.get_at(&own, version)?;
+        let pod = maps[IDENTITIES].get_at(&own, version)?;
         let (subject, namespace) = if is_node {
             (SUBJECT_NODE, 0)
         } else {
             (pod.identity, pod.namespace)
         };
         let block = |owner| {
-            maps.blocks.get_at(
+            maps[BLOCKS].get_at(
                 &BlockPrefix {
                     bits: BLOCK_BITS_OWNER + 128,
                     key: BlockKey { owner, addr },
@@ -161,7 +158,7 @@ impl Inspector {
                 version,
             )
         };
-        let peer = maps.identities.get_at(&addr, version)?;
+        let peer = maps[IDENTITIES].get_at(&addr, version)?;
         let mut peers = BTreeSet::from([
             PEER_ANYONE,
             peer.namespace,
@@ -172,7 +169,7 @@ impl Inspector {
             match maps.remote_flags(addr)? & (RemoteFlags::PODS | RemoteFlags::NODE) {
                 _ if peer.identity != 0 => PEER_ANY_POD,
                 RemoteFlags::PODS => PEER_UNKNOWN_POD,
-                RemoteFlags::NODE if maps.node_addresses.get(&addr)? != Some(NODE_OWN) => {
+                RemoteFlags::NODE if maps[NODE_ADDRS].get(&addr)? != Some(NODE_OWN) => {
                     PEER_OTHER_NODES
                 }
                 _ => PEER_ANYONE,
@@ -198,7 +195,7 @@ impl Inspector {
                     port,
                 },
             };
-            rows.extend(maps.policy.get(&key)?.map(|row| (key, row.at(version))));
+            rows.extend(maps[POLICY].get(&key)?.map(|row| (key, row.at(version))));
         }
         Ok(rows)
     }
@@ -206,24 +203,23 @@ impl Inspector {
     pub(crate) fn policy_dump(&self) -> Result<PolicyDump, Error> {
         let maps = &self.maps;
         let version = self.maps.version()?;
-        let peers = maps.identities.dump_at(version)?;
-        let endpoints = maps.endpoints.dump()?.into_iter();
+        let peers = maps[IDENTITIES].dump_at(version)?;
+        let endpoints = maps[ENDPOINTS].dump()?.into_iter();
         Ok(PolicyDump {
             names: self
                 .names(NAME_POLICY)?
                 .into_iter()
                 .collect::<BTreeMap<_, _>>(),
-            rows: maps.policy.dump_at(version)?.collect(),
+            rows: maps[POLICY].dump_at(version)?.collect(),
             peers: peers
                 .map(|(address, peer)| (address, (peer.identity, peer.namespace)))
                 .collect(),
-            domains: maps
-                .domains
+            domains: maps[DOMAINS]
                 .dump()?
                 .into_iter()
                 .map(|(name, id)| (name.as_str().to_owned(), id))
                 .collect(),
-            blocks: maps.blocks.dump_at(version)?.collect(),
+            blocks: maps[BLOCKS].dump_at(version)?.collect(),
             node: self.config()?.node_policy(),
             endpoints: endpoints
                 .map(|(address, endpoint)| {

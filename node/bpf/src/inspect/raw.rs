@@ -3,22 +3,20 @@
 //! A per-CPU map has an entry for each CPU, whose number follows the value. Its values and those of
 //! arrays are left out while they are all zeros.
 
-use std::os::fd::AsFd as _;
-
-use skep_abi::{MAPS, MapKind, MapSpec};
+use skep_abi::{MAPS, MapSpec};
 use skep_tables::{Field, FieldKind, NotListed, RawMaps};
 
-use crate::error::{Context as _, Error};
+use crate::error::Error;
 use crate::inspect::Inspector;
-use crate::kernel::sys;
-use crate::kernel::table::possible_cpus;
 use crate::loader::layout;
 
 impl RawMaps for Inspector {
     fn fields(&self, map: &str) -> Result<Vec<Field>, NotListed> {
         let (spec, fields) = find(map)?;
-        let cpu =
-            is_per_cpu(&spec).then(|| Field::word("cpu", true, spec.key_size + spec.value_size));
+        let cpu = spec
+            .kind
+            .is_per_cpu()
+            .then(|| Field::word("cpu", true, spec.key_size + spec.value_size));
         Ok(fields.iter().cloned().chain(cpu).collect())
     }
 
@@ -40,14 +38,10 @@ impl Inspector {
         fields: &[Field],
         each: &mut dyn FnMut(&[u8]),
     ) -> Result<(), Error> {
-        let map = self.pins.require_map(spec)?;
+        let map = self.maps.raw(spec);
         let size = spec.value_size as usize;
-        let (cpus, stride) = if is_per_cpu(spec) {
-            (possible_cpus()?, size.next_multiple_of(8))
-        } else {
-            (1, size)
-        };
-        let is_sparse = is_per_cpu(spec) || (layout::is_array(spec) && spec.entries > 1);
+        let (_, stride) = map.value_layout()?;
+        let is_sparse = spec.kind.is_per_cpu() || (spec.kind.is_array() && spec.entries > 1);
         let secrets: Vec<_> = fields.iter().filter(|field| field.is_secret()).collect();
         // A row of the connection table keeps its bytes when it is freed.
         let state = fields.iter().find(|field| field.kind == FieldKind::CtState);
@@ -61,7 +55,7 @@ impl Inspector {
                 entry.clear();
                 entry.extend_from_slice(key);
                 entry.extend_from_slice(&value[..size]);
-                if is_per_cpu(spec) {
+                if spec.kind.is_per_cpu() {
                     entry.extend(cpu.to_le_bytes());
                 }
                 secrets
@@ -74,15 +68,14 @@ impl Inspector {
                 }
             }
         };
-        sys::visit_bytes(map.as_fd(), cpus * stride, visit)
-            .context(|| format!("list map {}", spec.name))
+        map.visit(visit)
     }
 }
 
 fn find(map: &str) -> Result<(MapSpec, &'static [Field]), NotListed> {
     let spec = MAPS.into_iter().find(|spec| spec.name == map);
     let spec = spec.ok_or_else(|| NotListed::new(map, "not found; see `skep net map list`"))?;
-    let fields = layout::fields(&spec).filter(|_| spec.kind != MapKind::SkStorage);
+    let fields = layout::fields(&spec).filter(|_| spec.kind.is_listable());
     let unlisted = || {
         NotListed::new(
             map,
@@ -90,8 +83,4 @@ fn find(map: &str) -> Result<(MapSpec, &'static [Field]), NotListed> {
         )
     };
     Ok((spec, fields.ok_or_else(unlisted)?))
-}
-
-fn is_per_cpu(spec: &MapSpec) -> bool {
-    matches!(spec.kind, MapKind::PerCpuArray | MapKind::PerCpuHash)
 }

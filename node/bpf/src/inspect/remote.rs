@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use skep_abi::{Ip, NAME_NODE, PrefixKey, Remote, RemoteFlags};
+use skep_abi::{IPCACHE, Ip, NAME_NODE, PrefixKey, Remote, RemoteFlags};
 
 use crate::error::Error;
 use crate::inspect::Inspector;
@@ -32,9 +32,7 @@ impl Inspector {
     /// A map cannot be read.
     pub fn remotes(&self) -> Result<Vec<RemoteRow>, Error> {
         let names = self.names(NAME_NODE)?;
-        let mut rows: Vec<RemoteRow> = self
-            .maps
-            .ipcache
+        let mut rows: Vec<RemoteRow> = self.maps[IPCACHE]
             .dump()?
             .into_iter()
             .filter_map(|(key, remote)| {

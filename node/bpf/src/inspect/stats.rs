@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_abi::{LATENCY_BUCKETS, latency_floor_us};
+use skep_abi::{LATENCY_BUCKETS, SVC_STATS, latency_floor_us};
 
 use crate::error::Error;
 use crate::inspect::Inspector;
@@ -58,7 +58,8 @@ impl Inspector {
             .map(|(_, frontend)| (frontend.service, dump.ejected(frontend)))
             .collect();
         let mut rows: BTreeMap<&str, ServiceStatsRow> = BTreeMap::new();
-        let mut counted: BTreeMap<u32, _> = self.maps.stats.dump_per_cpu()?.into_iter().collect();
+        let mut counted: BTreeMap<u32, _> =
+            self.maps[SVC_STATS].dump_per_cpu()?.into_iter().collect();
         for (id, _) in ejected.iter().filter(|(_, count)| **count > 0) {
             counted.entry(*id).or_default();
         }

@@ -6,7 +6,7 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use aya::Pod;
-use skep_abi::MapSpec;
+use skep_abi::Map;
 
 use crate::error::{Context as _, Error};
 use crate::kernel::pin::Pins;
@@ -33,27 +33,29 @@ impl<T: Pod> MappedRows<T> {
     const ROW_WORDS: usize = size_of::<T>() / size_of::<Word>();
 
     /// Maps a pinned array, after a check of its layout.
-    pub(crate) fn open(pins: &Pins, spec: &MapSpec, writable: bool) -> Result<Self, Error> {
-        let map = pins.require_map(spec)?;
+    pub(crate) fn open<M: Map<Stored = T>>(
+        pins: &Pins,
+        _: &M,
+        writable: bool,
+    ) -> Result<Self, Error> {
+        let name = M::SPEC.name;
+        let map = pins.require_map(&M::SPEC)?;
         let info: sys::MapInfo =
-            sys::info(map.as_fd()).context(|| format!("inspect map {}", spec.name))?;
-        Self::new(map.as_fd(), spec, info.max_entries, writable)
+            sys::info(map.as_fd()).context(|| format!("inspect map {name}"))?;
+        Self::new(map.as_fd(), name, info.max_entries, writable)
     }
 
-    /// Maps an array of `len` rows whose layout was checked.
+    /// Maps the start of a map as `len` rows.
     pub(crate) fn new(
         map: BorrowedFd<'_>,
-        spec: &MapSpec,
+        name: &str,
         len: u32,
         writable: bool,
     ) -> Result<Self, Error> {
         // The kernel pads elements of arrays to 8 bytes, so the size of a row must be a multiple of
         // that.
         const { assert!(size_of::<T>().is_multiple_of(8)) };
-        assert!(
-            size_of::<T>() == spec.value_size as usize,
-            "the row type matches the spec"
-        );
+
         let bytes = len as usize * size_of::<T>();
         let protection = if writable {
             libc::PROT_READ | libc::PROT_WRITE
@@ -73,7 +75,7 @@ impl<T: Pod> MappedRows<T> {
         };
         if at == libc::MAP_FAILED {
             return Err(std::io::Error::last_os_error())
-                .context(|| format!("map {} into memory", spec.name));
+                .context(|| format!("map {name} into memory"));
         }
         let rows = NonNull::new(at.cast()).expect("mmap without MAP_FIXED never maps at address 0");
         Ok(Self { rows, len })

@@ -213,7 +213,11 @@ pub(crate) fn map_create(
 }
 
 /// Reads one value into a buffer of its size; `false` if the key does not exist.
-pub(crate) fn lookup<K>(map: BorrowedFd<'_>, key: &K, value: &mut [u8]) -> io::Result<bool> {
+pub(crate) fn lookup<K: ?Sized>(
+    map: BorrowedFd<'_>,
+    key: &K,
+    value: &mut [u8],
+) -> io::Result<bool> {
     let mut attr = element(map, key, value.as_mut_ptr() as u64);
     absent_is_false(bpf(MAP_LOOKUP_ELEM, &mut attr))
 }
@@ -245,16 +249,16 @@ pub(crate) fn add(map: BorrowedFd<'_>, key: &[u8], value: &[u8]) -> io::Result<(
 }
 
 /// Deletes one element; `false` if it does not exist.
-pub(crate) fn delete<K>(map: BorrowedFd<'_>, key: &K) -> io::Result<bool> {
+pub(crate) fn delete<K: ?Sized>(map: BorrowedFd<'_>, key: &K) -> io::Result<bool> {
     let mut attr = element(map, key, 0);
     absent_is_false(bpf(MAP_DELETE_ELEM, &mut attr))
 }
 
-fn element<K>(map: BorrowedFd<'_>, key: &K, value: u64) -> Element {
+fn element<K: ?Sized>(map: BorrowedFd<'_>, key: &K, value: u64) -> Element {
     Element {
         map_fd: raw(map),
         pad: 0,
-        key: std::ptr::from_ref(key) as u64,
+        key: std::ptr::from_ref(key).cast::<u8>() as u64,
         value,
         flags: 0,
     }
@@ -271,25 +275,9 @@ fn absent_is_false(result: io::Result<i32>) -> io::Result<bool> {
 /// Position of a batched lookup. A hash writes a word, and a trie its last key.
 pub(crate) type Cursor = [u8; 64];
 
-/// Reads elements into `keys` and `values`, which have the same length. Returns how many, and
-/// whether they are the last.
+/// Reads elements into `keys` and `values`. Returns how many, and whether they are the last. `cpus`
+/// is the number of possible CPUs for a per-CPU map, and otherwise 1.
 pub(crate) fn lookup_batch<K, V>(
-    map: BorrowedFd<'_>,
-    cursor: &mut Option<Cursor>,
-    keys: &mut [K],
-    values: &mut [V],
-) -> io::Result<(usize, bool)> {
-    assert_eq!(keys.len(), values.len(), "one value per key");
-    next_batch(
-        map,
-        cursor,
-        keys.len() as u32,
-        [keys.as_mut_ptr() as u64, values.as_mut_ptr() as u64],
-    )
-}
-
-/// As [`lookup_batch`] for a per-CPU hash, with a value for each possible CPU and key.
-pub(crate) fn lookup_batch_per_cpu<K, V>(
     map: BorrowedFd<'_>,
     cursor: &mut Option<Cursor>,
     keys: &mut [K],
@@ -371,15 +359,19 @@ fn next_batch(
     Ok((attr.count as usize, !more))
 }
 
-/// Writes elements. Each is replaced atomically.
-pub(crate) fn update_batch<K, V>(map: BorrowedFd<'_>, keys: &[K], values: &[V]) -> io::Result<()> {
-    assert_eq!(keys.len(), values.len(), "one value per key");
-    batch(MAP_UPDATE_BATCH, map, keys, values.as_ptr() as u64)
+/// Writes `count` elements. Each is replaced atomically.
+pub(crate) fn update_batch(
+    map: BorrowedFd<'_>,
+    count: usize,
+    keys: &[u8],
+    values: &[u8],
+) -> io::Result<()> {
+    batch(MAP_UPDATE_BATCH, map, count, keys, values.as_ptr() as u64)
 }
 
 /// Deletes elements, which must exist.
 pub(crate) fn delete_batch<K>(map: BorrowedFd<'_>, keys: &[K]) -> io::Result<()> {
-    batch(MAP_DELETE_BATCH, map, keys, 0)
+    batch(MAP_DELETE_BATCH, map, keys.len(), keys, 0)
 }
 
 /// Deletes all elements of a hash or trie that nothing else changes.
@@ -443,11 +435,23 @@ pub(crate) fn zero_all(map: BorrowedFd<'_>, copies: usize) -> io::Result<()> {
     }
     let keys = (0..info.max_entries).collect::<Vec<_>>();
     let values = vec![0u8; bytes];
-    batch(MAP_UPDATE_BATCH, map, &keys, values.as_ptr() as u64)
+    batch(
+        MAP_UPDATE_BATCH,
+        map,
+        keys.len(),
+        &keys,
+        values.as_ptr() as u64,
+    )
 }
 
-fn batch<K>(command: i32, map: BorrowedFd<'_>, keys: &[K], values: u64) -> io::Result<()> {
-    if keys.is_empty() {
+fn batch<K>(
+    command: i32,
+    map: BorrowedFd<'_>,
+    count: usize,
+    keys: &[K],
+    values: u64,
+) -> io::Result<()> {
+    if count == 0 {
         return Ok(());
     }
     let mut attr = Batch {
@@ -455,7 +459,7 @@ fn batch<K>(command: i32, map: BorrowedFd<'_>, keys: &[K], values: u64) -> io::R
         out_batch: 0,
         keys: keys.as_ptr() as u64,
         values,
-        count: keys.len() as u32,
+        count: count as u32,
         map_fd: raw(map),
         elem_flags: 0,
         flags: 0,

@@ -1,83 +1,72 @@
 //! Maps with typed elements.
 
-use std::io;
 use std::marker::PhantomData;
-use std::os::fd::{AsFd as _, OwnedFd};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::os::fd::AsFd as _;
 
-use aya::Pod;
-use skep_abi::{MapSpec, Sealed};
-use skep_tables::Full;
+use skep_abi::{Map, Plain, Sealed, Versioned};
 
 use crate::error::{Context as _, Error};
-use crate::kernel::mapped::MappedRows;
+use crate::kernel::pin::Pins;
+use crate::kernel::raw_map::{RawMap, possible_cpus};
 use crate::kernel::sys;
 
 /// Elements per call when a whole map is read.
 const BATCH: usize = 4096;
+/// Elements per call when a per-CPU hash is read.
+const BATCH_PER_CPU: usize = 512;
+/// The factor by which a batch may grow to hold one bucket of a hash.
+const BATCH_GROWTH_MAX: usize = 64;
+/// Lookups of a value whose seal does not match, because it is being replaced.
+const READS_MAX: usize = 3;
 
 /// A map with keys `K` and values `V`. Seals are added and removed here (ADR 328).
 #[derive(Debug)]
+#[repr(transparent)]
 pub(crate) struct Table<K, V> {
-    fd: OwnedFd,
-    spec: MapSpec,
-    /// `WRITES`, if programs read the map while its entries are replaced.
-    writes: Option<Arc<MappedRows<u64>>>,
+    raw: RawMap,
     types: PhantomData<(K, V)>,
 }
 
-impl<K: Pod + Default, V: Pod + Default> Table<K, V> {
-    /// The descriptor's map must have the layout of `spec`.
-    pub(crate) fn new(fd: OwnedFd, spec: MapSpec) -> Self {
-        assert!(
-            size_of::<K>() == spec.key_size as usize,
-            "the key type matches the spec"
-        );
-        let value_size = if spec.is_sealed {
-            size_of::<Sealed<V>>()
-        } else {
-            size_of::<V>()
-        };
-        assert!(
-            value_size == spec.value_size as usize,
-            "the value type matches the spec"
-        );
-        Self {
-            fd,
-            spec,
-            writes: None,
+impl<K: Plain + Default, V: Plain + Default> Table<K, V> {
+    /// Opens a pinned map, after a check of its layout.
+    pub(crate) fn open<M: Map<Key = K, Value = V>>(pins: &Pins, _: M) -> Result<Self, Error> {
+        Ok(Self {
+            raw: RawMap::open(pins, &M::SPEC)?,
             types: PhantomData,
-        }
+        })
     }
 
-    /// Announces each write in `WRITES`, so that programs repeat the lookups that it makes miss.
-    pub(crate) fn announced(self, writes: &Arc<MappedRows<u64>>) -> Self {
-        Self {
-            writes: Some(Arc::clone(writes)),
-            ..self
-        }
+    /// Views an open map with the types of its declaration.
+    pub(crate) fn of<M: Map<Key = K, Value = V>>(raw: &RawMap, _: M) -> &Self {
+        assert_eq!(
+            raw.spec.name,
+            M::SPEC.name,
+            "the types are those of this map"
+        );
+        // SAFETY: `Self` is a transparent wrapper of `RawMap`.
+        unsafe { &*std::ptr::from_ref(raw).cast() }
     }
 
-    pub(crate) fn info(&self) -> Result<sys::MapInfo, Error> {
-        sys::info(self.fd.as_fd()).context(|| format!("inspect map {}", self.spec.name))
+    /// The map's size in entries.
+    pub(crate) fn capacity(&self) -> Result<u32, Error> {
+        self.raw.capacity()
     }
 
     pub(crate) fn get(&self, key: &K) -> Result<Option<V>, Error> {
-        const READS_MAX: usize = 3;
+        assert!(
+            !self.raw.spec.kind.is_per_cpu(),
+            "there is one value for each key"
+        );
         let mut element = Sealed::<V>::default();
         for _ in 0..READS_MAX {
+            let len = self.raw.spec.value_size as usize;
             // SAFETY: the element begins with the map's value, and any bytes are valid for it.
-            let bytes = unsafe {
-                std::slice::from_raw_parts_mut(
-                    (&raw mut element).cast(),
-                    self.spec.value_size as usize,
-                )
-            };
-            if !sys::lookup(self.fd.as_fd(), key, bytes).context(|| self.what("read"))? {
+            let bytes = unsafe { std::slice::from_raw_parts_mut((&raw mut element).cast(), len) };
+            if !sys::lookup(self.raw.as_fd(), key, bytes).context(|| self.raw.what("read"))? {
                 return Ok(None);
             }
-            if element.seal == [0; 2] || element.seal == Self::sealed(key, element.value).seal {
+            // The seal stays zero if the map has none, or if `bpftool` has written the entry.
+            if element.seal == [0; 2] || element.seal == Sealed::new(key, element.value).seal {
                 break;
             }
         }
@@ -85,54 +74,38 @@ impl<K: Pod + Default, V: Pod + Default> Table<K, V> {
     }
 
     pub(crate) fn put(&self, key: &K, value: &V) -> Result<(), Error> {
-        if self.spec.is_sealed {
-            return self.put_all(&[(*key, *value)]);
-        }
-        sys::update(self.fd.as_fd(), key, value).or_else(|error| self.refused(error))
-    }
-
-    pub(crate) fn delete(&self, key: &K) -> Result<bool, Error> {
-        sys::delete(self.fd.as_fd(), key).context(|| self.what("delete from"))
+        self.put_all(&[(*key, *value)])
     }
 
     pub(crate) fn put_all(&self, elements: &[(K, V)]) -> Result<(), Error> {
-        let (keys, values): (Vec<K>, Vec<V>) = elements.iter().copied().unzip();
-        if !self.spec.is_sealed {
-            return sys::update_batch(self.fd.as_fd(), &keys, &values)
-                .or_else(|error| self.refused(error));
+        let mut keys = Vec::with_capacity(elements.len() * size_of::<K>());
+        let mut values = Vec::with_capacity(elements.len() * self.raw.spec.value_size as usize);
+        for (key, value) in elements {
+            keys.extend_from_slice(key.as_bytes());
+            values.extend_from_slice(value.as_bytes());
+            if self.raw.spec.is_sealed {
+                let seal = Sealed::new(key, *value).seal;
+                values.extend(seal.into_iter().flat_map(u32::to_ne_bytes));
+            }
         }
-        let sealed: Vec<_> = keys
-            .iter()
-            .zip(values)
-            .map(|(key, value)| Self::sealed(key, value))
-            .collect();
-        let announce = |change| {
-            self.writes
-                .as_ref()
-                .map(|writes| writes.word(0, 0).fetch_add(change, Ordering::SeqCst))
-        };
-        announce(1 << 32 | 1);
-        let written = sys::update_batch(self.fd.as_fd(), &keys, &sealed);
-        announce(1_u64.wrapping_neg());
-        written.or_else(|error| self.refused(error))
+        self.raw.put_bytes(&keys, &values)
     }
 
+    /// Deletes an element; `false` if it does not exist.
+    pub(crate) fn delete(&self, key: &K) -> Result<bool, Error> {
+        self.raw.delete(key.as_bytes())
+    }
+
+    /// Deletes elements, which must exist.
     pub(crate) fn delete_all(&self, keys: &[K]) -> Result<(), Error> {
-        sys::delete_batch(self.fd.as_fd(), keys).context(|| self.what("delete from"))
+        sys::delete_batch(self.raw.as_fd(), keys).context(|| self.raw.what("delete from"))
     }
 
-    fn sealed(key: &K, value: V) -> Sealed<V> {
-        assert!(
-            align_of::<K>() >= 4 && align_of::<V>() >= 4,
-            "the map is sealed"
-        );
-        let mut element = Sealed {
-            value,
-            seal: [0; 2],
-        };
-        // SAFETY: the alignment was checked, and plain old data has no padding.
-        unsafe { element.seal(key) };
-        element
+    /// Deletes the elements whose keys are not wanted. Nothing else may delete meanwhile.
+    pub(crate) fn retain(&self, is_wanted: impl Fn(&K) -> bool) -> Result<(), Error> {
+        let keys = self.dump()?.into_iter().map(|(key, _)| key);
+        let stale: Vec<K> = keys.filter(|key| !is_wanted(key)).collect();
+        self.delete_all(&stale)
     }
 
     /// Reads all elements. If the map changes meanwhile, each element is from a different moment.
@@ -140,9 +113,9 @@ impl<K: Pod + Default, V: Pod + Default> Table<K, V> {
         let mut elements = Vec::new();
         let mut cursor = None;
         loop {
-            let (batch, last) = self.next_batch(&mut cursor)?;
+            let (batch, is_last) = self.next_batch(&mut cursor)?;
             elements.extend(batch);
-            if last {
+            if is_last {
                 return Ok(elements);
             }
         }
@@ -153,135 +126,92 @@ impl<K: Pod + Default, V: Pod + Default> Table<K, V> {
         &self,
         cursor: &mut Option<sys::Cursor>,
     ) -> Result<(Vec<(K, V)>, bool), Error> {
-        if self.spec.is_sealed {
-            return self.next_batch_of(cursor, |element: Sealed<V>| element.value);
-        }
-        self.next_batch_of(cursor, |value| value)
-    }
-
-    fn next_batch_of<E: Copy + Default>(
-        &self,
-        cursor: &mut Option<sys::Cursor>,
-        value: fn(E) -> V,
-    ) -> Result<(Vec<(K, V)>, bool), Error> {
-        let before = *cursor;
-        let mut len = BATCH;
-        loop {
-            let mut keys = vec![K::default(); len];
-            let mut values = vec![E::default(); len];
-            match sys::lookup_batch(self.fd.as_fd(), cursor, &mut keys, &mut values) {
-                Ok((count, last)) => {
-                    return Ok((
-                        keys.into_iter()
-                            .zip(values.into_iter().map(value))
-                            .take(count)
-                            .collect(),
-                        last,
-                    ));
-                }
-                // One bucket of the hash has more elements than a batch.
-                Err(error) if error.raw_os_error() == Some(libc::ENOSPC) && len < 64 * BATCH => {
-                    (*cursor, len) = (before, len * 2);
-                }
-                Err(error) => return Err(io_error(error, self.what("list"))),
-            }
+        assert!(
+            !self.raw.spec.kind.is_per_cpu(),
+            "there is one value for each key"
+        );
+        if self.raw.spec.is_sealed {
+            self.read_batch(cursor, BATCH, 1, |values: &[Sealed<V>]| values[0].value)
+        } else {
+            self.read_batch(cursor, BATCH, 1, |values: &[V]| values[0])
         }
     }
 
-    /// The error of a full map is `E2BIG` for a hash and `ENOSPC` for a trie.
-    fn refused(&self, error: io::Error) -> Result<(), Error> {
-        if !matches!(error.raw_os_error(), Some(libc::E2BIG | libc::ENOSPC)) {
-            return Err(error).context(|| self.what("write"));
-        }
-        let capacity = self.info()?.max_entries;
-        Err(Full {
-            map: self.spec.name,
-            capacity,
-            needed: capacity.saturating_add(1),
-        }
-        .into())
-    }
-
-    /// Copies all elements into another map with the same layout.
-    pub(crate) fn copy_to(&self, map: OwnedFd) -> Result<(), Error> {
-        Self::new(map, self.spec).put_all(&self.dump()?)
-    }
-
-    fn what(&self, verb: &str) -> String {
-        format!("{verb} map {}", self.spec.name)
-    }
-}
-
-/// Elements per call when a per-CPU hash is read.
-const BATCH_PER_CPU: usize = 512;
-
-impl<K: Pod + Default, V: Pod + Default> Table<K, V> {
     /// Reads all elements of a per-CPU hash, with the values of all CPUs.
     pub(crate) fn dump_per_cpu(&self) -> Result<Vec<(K, Vec<V>)>, Error> {
-        assert!(
-            size_of::<V>().is_multiple_of(8),
-            "the kernel pads per-CPU values to 8 bytes"
-        );
+        // The kernel pads per-CPU values to 8 bytes.
+        const { assert!(size_of::<V>().is_multiple_of(8)) };
         let cpus = possible_cpus()?;
         let mut elements = Vec::new();
         let mut cursor = None;
-        let mut len = BATCH_PER_CPU;
         loop {
-            let before = cursor;
+            let (batch, is_last) =
+                self.read_batch(&mut cursor, BATCH_PER_CPU, cpus, <[V]>::to_vec)?;
+            elements.extend(batch);
+            if is_last {
+                return Ok(elements);
+            }
+        }
+    }
+
+    /// Reads about `len` keys, each with `copies` values of the stored type `S`.
+    fn read_batch<S: Copy + Default, T>(
+        &self,
+        cursor: &mut Option<sys::Cursor>,
+        mut len: usize,
+        copies: usize,
+        convert: impl Fn(&[S]) -> T,
+    ) -> Result<(Vec<(K, T)>, bool), Error> {
+        let len_max = len * BATCH_GROWTH_MAX;
+        loop {
             let mut keys = vec![K::default(); len];
-            let mut values = vec![V::default(); len * cpus];
-            match sys::lookup_batch_per_cpu(
-                self.fd.as_fd(),
-                &mut cursor,
-                &mut keys,
-                &mut values,
-                cpus,
-            ) {
-                Ok((count, last)) => {
-                    let values = values.chunks(cpus).map(<[V]>::to_vec);
-                    elements.extend(keys.into_iter().zip(values).take(count));
-                    if last {
-                        return Ok(elements);
-                    }
+            let mut values = vec![S::default(); len * copies];
+            match sys::lookup_batch(self.raw.as_fd(), cursor, &mut keys, &mut values, copies) {
+                Ok((count, is_last)) => {
+                    let elements = keys.into_iter().zip(values.chunks(copies).map(&convert));
+                    return Ok((elements.take(count).collect(), is_last));
                 }
                 // One bucket of the hash has more elements than a batch.
-                Err(error)
-                    if error.raw_os_error() == Some(libc::ENOSPC) && len < 64 * BATCH_PER_CPU =>
-                {
-                    (cursor, len) = (before, len * 2);
+                Err(error) if error.raw_os_error() == Some(libc::ENOSPC) && len < len_max => {
+                    len *= 2
                 }
-                Err(error) => return Err(io_error(error, self.what("list"))),
+                Err(error) => return Err(error).context(|| self.raw.what("list")),
             }
         }
     }
 }
 
-/// Number of possible CPUs.
-pub(crate) fn possible_cpus() -> Result<usize, Error> {
-    aya::util::nr_cpus().map_err(|(path, source)| Error::Sys {
-        what: format!("read {path}"),
-        source,
-    })
-}
-
-impl<V: Pod + Default> Table<u32, V> {
+impl<V: Plain + Default> Table<u32, V> {
     /// The values of all CPUs for one row of a per-CPU array.
     pub(crate) fn per_cpu(&self, row: u32, cpus: usize) -> Result<Vec<V>, Error> {
-        assert!(
-            size_of::<V>().is_multiple_of(8),
-            "the kernel pads per-CPU values to 8 bytes"
-        );
-        let mut values = vec![V::default(); cpus];
-        // SAFETY: the vector is plain old data, and has one padded value for each possible CPU, as
-        // the kernel writes them.
-        let bytes = unsafe {
-            std::slice::from_raw_parts_mut(values.as_mut_ptr().cast(), cpus * size_of::<V>())
-        };
-        sys::lookup(self.fd.as_fd(), &row, bytes).context(|| self.what("read"))?;
-        Ok(values)
+        // The kernel pads per-CPU values to 8 bytes.
+        const { assert!(size_of::<V>().is_multiple_of(8)) };
+        let mut bytes = vec![0; cpus * size_of::<V>()];
+        sys::lookup(self.raw.as_fd(), &row, &mut bytes).context(|| self.raw.what("read"))?;
+        Ok(bytes
+            .chunks(size_of::<V>())
+            .filter_map(V::from_prefix)
+            .collect())
     }
 }
 
-fn io_error(source: io::Error, what: String) -> Error {
-    Error::Sys { what, source }
+impl<K: Plain + Default, V: Copy + Default> Table<K, Versioned<V>>
+where
+    Versioned<V>: Plain,
+{
+    /// The value that a lookup finds at a version; zeros if there is none.
+    pub(crate) fn get_at(&self, key: &K, version: u64) -> Result<V, Error> {
+        Ok(self
+            .get(key)?
+            .map(|value| value.at(version))
+            .unwrap_or_default())
+    }
+
+    /// All entries at a version.
+    pub(crate) fn dump_at(&self, version: u64) -> Result<impl Iterator<Item = (K, V)>, Error> {
+        Ok(self
+            .dump()?
+            .into_iter()
+            .map(move |(key, value)| (key, value.at(version))))
+    }
 }

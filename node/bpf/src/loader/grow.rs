@@ -2,18 +2,14 @@
 //!
 //! Only maps that the daemon alone writes can grow, because the copy must be complete.
 
-use std::os::fd::{AsFd as _, BorrowedFd};
+use std::os::fd::AsFd as _;
 
-use aya::Pod;
-use skep_abi::{
-    BACKENDS, BLOCKS, Backend, IDENTITIES, IPCACHE, MAGLEV, MAPS, MaglevRow, MapSpec, NAMES,
-    POLICY, SOURCES, SVC,
-};
+use skep_abi::{MAPS, MapSpec};
 use skep_tables::Full;
 
 use crate::error::{Context as _, Error};
-use crate::kernel::mapped::MappedRows;
 use crate::kernel::pin::Pins;
+use crate::kernel::raw_map::RawMap;
 use crate::loader::layout::create_map;
 use crate::maps::Maps;
 
@@ -30,7 +26,7 @@ const MAP_BYTES_MAX: u32 = 1 << 30;
 /// # Errors
 /// The map cannot grow, or the kernel has no memory. The old map stays.
 pub(crate) fn replace(pins: &Pins, maps: &Maps, full: Full) -> Result<u32, Error> {
-    let Some(spec) = MAPS.iter().find(|spec| spec.name == full.map) else {
+    let Some(spec) = MAPS.iter().find(|spec| spec.name == full.map && spec.grows) else {
         return Err(full.into());
     };
     let Some(entries) = next_size(spec, &full) else {
@@ -42,20 +38,8 @@ pub(crate) fn replace(pins: &Pins, maps: &Maps, full: Full) -> Result<u32, Error
             spec.name, full.capacity
         )
     };
-    let map = create_map(spec, entries).context(what)?;
-    let copy = map.try_clone().context(what)?;
-    match *spec {
-        SVC => maps.services.copy_to(copy)?,
-        SOURCES => maps.sources.copy_to(copy)?,
-        IPCACHE => maps.ipcache.copy_to(copy)?,
-        NAMES => maps.names.copy_to(copy)?,
-        IDENTITIES => maps.identities.copy_to(copy)?,
-        BLOCKS => maps.blocks.copy_to(copy)?,
-        POLICY => maps.policy.copy_to(copy)?,
-        BACKENDS => copy_rows::<Backend>(pins, spec, map.as_fd(), entries)?,
-        MAGLEV => copy_rows::<MaglevRow>(pins, spec, map.as_fd(), entries)?,
-        _ => return Err(full.into()),
-    }
+    let map = RawMap::new(create_map(spec, entries).context(what)?, spec);
+    maps.raw(spec).copy_to(&map)?;
     pins.replace_map(spec, map.as_fd())?;
     Ok(entries)
 }
@@ -71,19 +55,10 @@ fn next_size(spec: &MapSpec, full: &Full) -> Option<u32> {
     (entries > full.capacity && entries >= full.needed).then_some(entries)
 }
 
-pub(crate) fn copy_rows<T: Pod>(
-    pins: &Pins,
-    spec: &MapSpec,
-    into: BorrowedFd<'_>,
-    entries: u32,
-) -> Result<(), Error> {
-    let rows = MappedRows::<T>::open(pins, spec, false)?.load(u32::MAX);
-    MappedRows::new(into, spec, entries, true)?.store(0, &rows);
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
+    use skep_abi::SVC;
+
     use super::*;
 
     #[test]

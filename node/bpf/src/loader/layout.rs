@@ -6,7 +6,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::LazyLock;
 
 use object::{Object as _, ObjectSection as _};
-use skep_abi::{DOMAINS, MAPS, MapKind, MapSpec, NAMES};
+use skep_abi::{MAPS, MapKind, MapSpec};
 use skep_tables::{Field, FieldKind};
 
 use crate::kernel::btf::{self, Btf, Type};
@@ -59,13 +59,12 @@ pub(crate) fn create_map(spec: &MapSpec, entries: u32) -> io::Result<OwnedFd> {
         })
 }
 
-pub(crate) fn is_array(spec: &MapSpec) -> bool {
-    matches!(spec.kind, MapKind::Array | MapKind::PerCpuArray)
-}
-
 fn describe(btf: &Btf<'_>, spec: &MapSpec) -> Option<Vec<Field>> {
+    if spec.kind == MapKind::RingBuf {
+        return None;
+    }
+
     let part = |is_key| Field::word("", is_key, if is_key { 0 } else { spec.key_size });
-    let name = |is_key| flatten(btf, btf.find(btf::STRUCT, "Name")?, part(is_key));
     let declared = |member, is_key| {
         let definition = btf.get(btf.find(btf::VAR, spec.name)?.size_or_type)?;
         let (_, pointer, _) = btf
@@ -74,17 +73,7 @@ fn describe(btf: &Btf<'_>, spec: &MapSpec) -> Option<Vec<Field>> {
             .find(|(name, ..)| *name == member)?;
         flatten(btf, btf.get(btf.get(pointer)?.size_or_type)?, part(is_key))
     };
-    let parts = match *spec {
-        _ if spec.kind == MapKind::RingBuf => return None,
-        // No program uses these two, so the object does not declare them.
-        NAMES => [
-            vec![Field::word("kind", true, 0), Field::word("id", true, 4)],
-            name(false)?,
-        ],
-        DOMAINS => [name(true)?, vec![Field::word("peer", false, spec.key_size)]],
-        _ => [declared("key", true)?, declared("value", false)?],
-    };
-    let mut fields = parts.concat();
+    let mut fields = [declared("key", true)?, declared("value", false)?].concat();
     fields.sort_by_key(|field| field.offset);
     for field in fields.iter_mut().filter(|field| field.name.is_empty()) {
         field.name = plain_name(spec, field).to_owned();
@@ -94,22 +83,10 @@ fn describe(btf: &Btf<'_>, spec: &MapSpec) -> Option<Vec<Field>> {
 
 /// The name of a key or value that is no struct.
 fn plain_name(spec: &MapSpec, field: &Field) -> &'static str {
-    match (spec.name, field.is_key) {
-        _ if field.kind == FieldKind::Address => "addr",
-        (_, true) if is_array(spec) => "index",
-        ("ROUND_ROBIN" | "SVC_STATS", true) => "service",
-        ("INTERFACES", true) => "ifindex",
-        ("POD_NETNS", true) => "netns_cookie",
-        (_, true) => "key",
-        ("CONNECTIONS", _) => "open",
-        ("LAST_USED", _) => "time_ns",
-        ("MAGLEV", _) => "slots",
-        ("NODE_ADDRS", _) => "kind",
-        ("POLICY_HITS", _) => "hits",
-        ("POLICY_VERSION", _) => "version",
-        ("ROUTE_MTU", _) => "mtu",
-        ("ROUND_ROBIN", _) => "position",
-        _ => "value",
+    match field.kind {
+        FieldKind::Address => "addr",
+        _ if field.is_key => spec.key_name,
+        _ => spec.value_name,
     }
 }
 
@@ -201,7 +178,7 @@ impl Encoder {
         };
         to.add("u32", btf::INT, 4, &[32]);
         let (key, value) = fields.split_at(fields.partition_point(|field| field.is_key));
-        let key = if is_array(spec) {
+        let key = if spec.kind.is_array() {
             Self::INDEX
         } else {
             to.add_struct("key", key, 0, spec.key_size)
@@ -283,7 +260,46 @@ impl Encoder {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use object::{ObjectSymbol as _, SymbolKind};
+
     use super::*;
+
+    /// Scratch space and caches of the programs. They are not pinned, end with their programs, and
+    /// are no part of the ABI.
+    const PRIVATE: &[&str] = &[
+        "CONTEXT",
+        "DROPPED",
+        "DROP_RATES",
+        "EMPTY_STATS",
+        "FRAGMENT_COPY",
+        "FRAGMENT_QUEUE",
+        "SNAPSHOT",
+        "UDP_TRACES",
+        "WAITING_COPY",
+        "WAITING_RATES",
+    ];
+
+    #[test]
+    fn the_object_has_exactly_the_declared_maps() {
+        let elf = object_bytes().unwrap();
+        let file = object::File::parse(elf.as_slice()).unwrap();
+        let is_map = |symbol: &object::Symbol<'_, '_>| {
+            let section = symbol
+                .section_index()
+                .map(|index| file.section_by_index(index).unwrap());
+            symbol.kind() == SymbolKind::Data
+                && section.is_some_and(|section| matches!(section.name(), Ok(".maps" | "maps")))
+        };
+        let defined: BTreeSet<&str> = file
+            .symbols()
+            .filter(is_map)
+            .map(|symbol| symbol.name().unwrap())
+            .filter(|name| !PRIVATE.contains(name))
+            .collect();
+        assert_eq!(defined, MAPS.iter().map(|spec| spec.name).collect());
+    }
 
     #[test]
     fn each_byte_of_each_map_is_in_one_field() {

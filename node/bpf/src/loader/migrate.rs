@@ -9,9 +9,7 @@ mod connections;
 use std::os::fd::{AsFd as _, OwnedFd};
 
 use skep_abi::{
-    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CONNTRACK, CT_COUNTS, CT_INDEX, DOMAINS,
-    EGRESS, INHERITED, LAST_USED, LOGS, MAPS, METRICS, MapKind, MapSpec, NAMES, POLICY_HITS,
-    POLICY_STATE, RECENT, RESOLVED, SOCK_ORIGIN, SVC_STATS, UDP_ORIGIN,
+    ABI_VERSION, CONFIG, CONNTRACK, CT_COUNTS, CT_INDEX, MAPS, Map as _, MapKind, MapSpec, NAMES,
 };
 
 use self::connections::FormerTable;
@@ -25,50 +23,8 @@ use crate::loader::options::Sizes;
 /// The first layout of Skep 0.2.
 const ABI_VERSION_MIN: u32 = 12;
 
-/// Maps that are kept, and the consequence if one cannot be.
-const KEPT: [(MapSpec, &str); 17] = [
-    (RECENT, "the flow history is lost"),
-    (INHERITED, "flows from before the takeover may break"),
-    (NAMES, "services and pods get new ids"),
-    (
-        POLICY_STATE,
-        "open connections are evaluated again at the next change of policy",
-    ),
-    (DOMAINS, "answers briefly allow no address"),
-    (
-        RESOLVED,
-        "pods must resolve the domain names of their policies again",
-    ),
-    (
-        CONNECTIONS,
-        "least connections misses open connections for a while",
-    ),
-    (
-        LAST_USED,
-        "Services without an open connection may scale to zero early",
-    ),
-    (AFFINITY, "clients may get another backend"),
-    (
-        SOCK_ORIGIN,
-        "open sockets show the address of their backend",
-    ),
-    (
-        UDP_ORIGIN,
-        "open sockets may show the address of their backend",
-    ),
-    (ANNOUNCED, "ARP and NDP requests briefly go unanswered"),
-    (
-        EGRESS,
-        "pods briefly use their node's address instead of their egress IP",
-    ),
-    (METRICS, "counters start at 0"),
-    (SVC_STATS, "service stats start at 0"),
-    (POLICY_HITS, "policy hit counters start at 0"),
-    (LOGS, "debug lines are lost"),
-];
-
 /// The maps of the connection table, which are kept or replaced together.
-const TABLE: [MapSpec; 3] = [CONNTRACK, CT_INDEX, CT_COUNTS];
+const TABLE: [MapSpec; 3] = [CONNTRACK::SPEC, CT_INDEX::SPEC, CT_COUNTS::SPEC];
 
 /// Tables that the daemon fills from its view of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,13 +84,13 @@ impl Migration {
                 continue;
             };
             let info: sys::MapInfo = sys::info(map.as_fd()).context(what)?;
-            let kept = KEPT.iter().find(|(kept, _)| kept.name == spec.name);
-            if (kept.is_some() || TABLE.contains(spec)) && difference(&info, spec).is_none() {
+            let is_kept = spec.kept_or_else.is_some() || TABLE.contains(spec);
+            if is_kept && difference(&info, spec).is_none() {
                 // A pool tells by the number of links that the map is in use.
                 std::fs::hard_link(&path, pins.map(spec)).context(what)?;
                 continue;
             }
-            if let Some((_, loss)) = kept {
+            if let Some(loss) = spec.kept_or_else {
                 if is_extended(&info, spec) {
                     migration.former.push((*spec, map));
                 } else {
@@ -145,7 +101,7 @@ impl Migration {
                 }
             }
             // A map that has grown keeps its size.
-            if !is_fixed(spec) && !matches!(spec.kind, MapKind::SkStorage | MapKind::RingBuf) {
+            if !is_fixed(spec) && spec.kind.is_listable() {
                 let map = create_map(spec, sizes.of(spec).max(info.max_entries)).context(what)?;
                 sys::pin(map.as_fd(), &pins.map(spec)).context(what)?;
             }

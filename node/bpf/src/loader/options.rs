@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use skep_abi::{
     AFFINITY, BACKENDS, CONNTRACK, CT_BYTES, CT_INDEX, CT_TICK_BITS, CtState, CtTimeouts, DOMAINS,
-    IPCACHE, MAGLEV, MAPS, MapKind, MapSpec, NAMES, SVC, UDP_ORIGIN,
+    IPCACHE, MAPS, MapKind, MapSpec, NAMES, SVC, UDP_ORIGIN,
 };
 
 use crate::kernel::pin::is_fixed;
@@ -154,11 +154,12 @@ impl FromStr for MapSizes {
                 .iter()
                 .position(|spec| spec.name == name && is_resizable(spec))
             else {
-                let names: Vec<_> = MAPS
+                let mut names: Vec<_> = MAPS
                     .iter()
                     .filter(|spec| is_resizable(spec))
                     .map(|spec| spec.name)
                     .collect();
+                names.sort_unstable();
                 return Err(format!(
                     "cannot set the size of {name:?}: expected one of {}",
                     names.join(", ")
@@ -179,10 +180,8 @@ impl FromStr for MapSizes {
 /// the limit on policies.
 fn is_resizable(spec: &MapSpec) -> bool {
     match spec.kind {
-        MapKind::Array | MapKind::PerCpuArray | MapKind::RingBuf => {
-            [BACKENDS, MAGLEV].contains(spec)
-        }
-        _ => !is_fixed(spec) && ![CT_INDEX, DOMAINS].contains(spec),
+        MapKind::Array | MapKind::PerCpuArray | MapKind::RingBuf => spec.grows,
+        _ => !is_fixed(spec) && ![*CT_INDEX, *DOMAINS].contains(spec),
     }
 }
 
@@ -283,13 +282,15 @@ fn connections_for(memory_bytes: u64) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use skep_abi::MAGLEV;
+
     use super::*;
 
     #[test]
     fn maps_start_larger_only_for_many_services() {
         assert_eq!(Sizes::for_services(5_000, 20_000), Sizes::default());
         let sizes = |ports, backends| {
-            [SVC, NAMES, BACKENDS].map(|spec| Sizes::for_services(ports, backends).of(&spec))
+            [*SVC, *NAMES, *BACKENDS].map(|spec| Sizes::for_services(ports, backends).of(&spec))
         };
         assert_eq!(sizes(100_000, 400_000), [300_000, 150_000, 600_000]);
         assert_eq!(sizes(usize::MAX, usize::MAX), [3 << 19, 3 << 18, 3 << 21]);
@@ -302,7 +303,7 @@ mod tests {
             ..Sizes::default()
         };
         assert_eq!(
-            [SVC, MAGLEV, BACKENDS].map(|spec| sizes.of(&spec)),
+            [*SVC, *MAGLEV, *BACKENDS].map(|spec| sizes.of(&spec)),
             [7, 9, BACKENDS.entries]
         );
         for (bad, expected) in [

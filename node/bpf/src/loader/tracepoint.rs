@@ -21,8 +21,7 @@ pub(crate) fn trace_drops(pins: &Pins, programs: &Programs) -> Result<Option<Own
         )
     });
     let (link, layout) = traced.ok().unzip();
-    Table::new(pins.require_map(&KERNEL_LAYOUT)?, KERNEL_LAYOUT)
-        .put(&0_u32, &layout.unwrap_or_default())?;
+    Table::open(pins, KERNEL_LAYOUT)?.put(&0_u32, &layout.unwrap_or_default())?;
     Ok(link)
 }
 

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::os::fd::AsFd as _;
 use std::sync::atomic::Ordering::SeqCst;
 
-use aya::Pod;
 use skep_abi::{
-    ATTEMPTS, Attempt, CONNTRACK, CtRow, CtState, CtStatus, MapSpec, NAME_POLICY, Name, NameKey,
-    PolicyEpoch, RECENT_GAP_ROW, RECENT_PER_MINUTE_MAX, RECENT_RATES, SVC_STATS, WRITES,
+    ATTEMPTS, Attempt, CONNTRACK, CtState, CtStatus, Map, NAME_POLICY, NAMES, Name, NameKey,
+    POLICY_STATE, PolicyEpoch, RECENT_GAP_ROW, RECENT_PER_MINUTE_MAX, RECENT_RATES, ROUND_ROBIN,
+    SVC_STATS, WRITES,
 };
 
 use crate::error::{Context as _, Error};
@@ -52,7 +52,7 @@ impl Inspector {
         let maps = &self.maps;
         Ok(match counter {
             Wrapping::PolicyIds => {
-                maps.names.put(
+                maps[NAMES].put(
                     &NameKey {
                         kind: NAME_POLICY,
                         id: u32::MAX - 4,
@@ -69,8 +69,8 @@ impl Inspector {
                 })
             }
             Wrapping::PolicyGeneration => {
-                let epoch = maps.policy_state.get(&0)?.unwrap_or_default();
-                maps.policy_state.put(
+                let epoch = maps[POLICY_STATE].get(&0)?.unwrap_or_default();
+                maps[POLICY_STATE].put(
                     &0,
                     &PolicyEpoch {
                         generation: u32::MAX,
@@ -78,21 +78,19 @@ impl Inspector {
                     },
                 )?;
                 Box::new(|now| {
-                    Ok(now
-                        .maps
-                        .policy_state
+                    Ok(now.maps[POLICY_STATE]
                         .get(&0)?
                         .is_some_and(|state| state.generation < HALF))
                 })
             }
             Wrapping::Writes => {
-                let writes = MappedRows::<u64>::open(&self.pins, &WRITES, true)?;
+                let writes = MappedRows::open(&self.pins, &WRITES, true)?;
                 writes.word(0, 0).fetch_or(u64::MAX << 32, SeqCst);
                 // No write may be left in progress.
                 Box::new(move |_| Ok(writes.word(0, 0).load(SeqCst).rotate_left(32) < HALF.into()))
             }
             Wrapping::RowSerials => {
-                let rows = MappedRows::<CtRow>::open(&self.pins, &CONNTRACK, true)?;
+                let rows = MappedRows::open(&self.pins, &CONNTRACK, true)?;
                 let last = |bits| {
                     let status = CtStatus {
                         serial: u16::MAX - 1,
@@ -114,18 +112,15 @@ impl Inspector {
                 })
             }
             Wrapping::RoundRobin => {
-                let aged: Vec<u32> = maps
-                    .round_robin
+                let aged: Vec<u32> = maps[ROUND_ROBIN]
                     .dump()?
                     .into_iter()
                     .map(|(id, _)| id)
                     .collect();
                 aged.iter()
-                    .try_for_each(|id| maps.round_robin.put(id, &u32::MAX))?;
+                    .try_for_each(|id| maps[ROUND_ROBIN].put(id, &u32::MAX))?;
                 Box::new(move |now| {
-                    Ok(now
-                        .maps
-                        .round_robin
+                    Ok(now.maps[ROUND_ROBIN]
                         .dump()?
                         .iter()
                         .any(|(id, at)| aged.contains(id) && *at < HALF))
@@ -134,7 +129,7 @@ impl Inspector {
             Wrapping::LatencyBuckets => {
                 let map = self.pins.require_map(&SVC_STATS)?;
                 let mut aged = Vec::new();
-                for (id, mut per_cpu) in maps.stats.dump_per_cpu()? {
+                for (id, mut per_cpu) in maps[SVC_STATS].dump_per_cpu()? {
                     per_cpu
                         .iter_mut()
                         .for_each(|stats| stats.latency.fill(u32::MAX));
@@ -143,9 +138,7 @@ impl Inspector {
                     aged.push(id);
                 }
                 Box::new(move |now| {
-                    let all = now
-                        .maps
-                        .stats
+                    let all = now.maps[SVC_STATS]
                         .dump_per_cpu()?
                         .into_iter()
                         .filter(|(id, _)| aged.contains(id));
@@ -174,13 +167,13 @@ impl Inspector {
 
     /// The kernel's clock cannot be set, so this dates rows to its previous period. Programs only
     /// replace such a row if they see it as old.
-    fn backdate<V: Pod + Default + PartialEq>(
+    fn backdate<M: Map<Key = u32, Value: Default + PartialEq>>(
         &self,
-        spec: MapSpec,
+        map: M,
         len: u32,
-        old: V,
+        old: M::Value,
     ) -> Result<HasWrapped, Error> {
-        let table = Table::<u32, V>::new(self.pins.require_map(&spec)?, spec);
+        let table = Table::open(&self.pins, map)?;
         table.put_all(&(0..len).map(|row| (row, old)).collect::<Vec<_>>())?;
         Ok(Box::new(move |_| {
             Ok(table

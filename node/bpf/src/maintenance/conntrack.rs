@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::sync::atomic::Ordering::SeqCst;
 
-use skep_abi::{CONNTRACK, CtEntry, CtRow, CtState, CtStatus, CtStatusFlags, PROTO_TCP};
+use skep_abi::{CONNTRACK, CtEntry, CtState, CtStatus, CtStatusFlags, PROTO_TCP};
 
 use crate::error::Error;
 use crate::inspect::Inspector;
@@ -58,7 +58,7 @@ impl Inspector {
         entries: impl Iterator<Item = CtEntry>,
         change: fn(CtStatus) -> CtStatus,
     ) -> Result<usize, Error> {
-        let rows = MappedRows::<CtRow>::open(&self.pins, &CONNTRACK, true)?;
+        let rows = MappedRows::open(&self.pins, &CONNTRACK, true)?;
         let is_changed = |entry: &CtEntry| {
             let next = |bits| {
                 Some(CtStatus::from_bits(bits))

@@ -57,17 +57,15 @@ impl DomainRecorder {
     /// A map is not pinned, or cannot be read.
     pub fn open(pin_dir: &Path) -> Result<Self, Error> {
         let pins = Pins::new(pin_dir);
-        let resolved: Table<ResolvedKey, Resolved> =
-            Table::new(pins.require_map(&RESOLVED)?, RESOLVED);
+        let resolved = Table::open(&pins, RESOLVED)?;
         let mut by_pod = HashMap::<u32, BTreeSet<Ip>>::new();
         for (key, _) in resolved.dump()? {
             by_pod.entry(key.ifindex).or_default().insert(key.addr);
         }
-        let endpoints = pins.require_map(&ENDPOINTS)?;
-        let domains = pins.require_map(&DOMAINS)?;
+
         Ok(Self {
-            endpoints: Table::new(endpoints, ENDPOINTS),
-            domains: Table::new(domains, DOMAINS),
+            endpoints: Table::open(&pins, ENDPOINTS)?,
+            domains: Table::open(&pins, DOMAINS)?,
             resolved,
             by_pod,
         })
@@ -228,9 +226,7 @@ impl Inspector {
                 patterns: known.map(|(pattern, _)| pattern.to_owned()).collect(),
             })
         };
-        let mut rows: Vec<ResolvedRow> = self
-            .maps
-            .resolved
+        let mut rows: Vec<ResolvedRow> = self.maps[RESOLVED]
             .dump()?
             .into_iter()
             .filter_map(row)
@@ -250,9 +246,9 @@ impl Inspector {
     }
 
     pub(crate) fn resolved_by(&self, pod: Ip, addr: Ip) -> Result<Option<Resolved>, Error> {
-        let Some(Endpoint { ifindex, .. }) = self.maps.endpoints.get(&pod)? else {
+        let Some(Endpoint { ifindex, .. }) = self.maps[ENDPOINTS].get(&pod)? else {
             return Ok(None);
         };
-        self.maps.resolved.get(&ResolvedKey { ifindex, addr })
+        self.maps[RESOLVED].get(&ResolvedKey { ifindex, addr })
     }
 }

@@ -11,9 +11,10 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::{fs, io};
 
 use skep_abi::{
-    Be16, ConfigFlags, Ip, NODE_OWN, PARKING_PORT, PROTO_UDP, PortPrefix, SCOPE_EXTERNAL, SvcKey,
-    is_daemon_thread,
+    Be16, CONFIG, ConfigFlags, Ip, NODE_ADDRS, NODE_OWN, PARKING_PORT, POD_NETNS, PROTO_UDP,
+    SCOPE_EXTERNAL, SVC, SvcKey, is_daemon_thread,
 };
+use skep_tables::fallback_keys;
 
 use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
@@ -30,9 +31,9 @@ impl Inspector {
         &self,
         gone: &HashSet<RemovedBackend>,
     ) -> Result<Vec<UdpSocketId>, Error> {
-        let config = self.maps.config.get(&0)?.unwrap_or_default();
+        let config = self.maps[CONFIG].get(&0)?.unwrap_or_default();
         if config.flags.contains(ConfigFlags::DETACHED)
-            || self.maps.pod_netns.get(&probe::netns_cookie()?)?.is_some()
+            || self.maps[POD_NETNS].get(&probe::netns_cookie()?)?.is_some()
         {
             return Ok(Vec::new());
         }
@@ -61,11 +62,18 @@ impl Inspector {
             proto: PROTO_UDP,
             scope: SCOPE_EXTERNAL,
         };
-        let service = |addr| self.maps.services.get(&SvcKey { addr, ..key });
-        let is_node = self.maps.node_addresses.get(&addr)? == Some(NODE_OWN);
-        Ok(service(addr)?.is_some()
-            || (is_node && service(addr.any())?.is_some())
-            || self.maps.port_ranges.get(&PortPrefix::of(&key))?.is_some())
+        let service = |addr| self.maps[SVC].get(&SvcKey { addr, ..key });
+        let is_node = self.maps[NODE_ADDRS].get(&addr)? == Some(NODE_OWN);
+        if service(addr)?.is_some() || (is_node && service(addr.any())?.is_some()) {
+            return Ok(true);
+        }
+
+        for (map, key) in fallback_keys(&key) {
+            if self.maps.raw(map).contains(&key)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use netlink_packet_sock_diag::inet::nlas::Nla;
 use netlink_packet_sock_diag::inet::{ExtensionFlags, StateFlags};
 use skep_abi::{
-    CT_BYTES, CtEntryFlags, CtKind, Ip, NAME_ENDPOINT, NAME_NODE, NAME_SERVICE, NameKey, PROTO_TCP,
-    PrefixKey, RemoteFlags, SOCK_ORIGIN, SockOrigin, TRAFFIC, TrafficBytes, TrafficKey, Tuple,
+    CT_BYTES, CtEntryFlags, CtKind, ENDPOINTS, IPCACHE, Ip, NAME_ENDPOINT, NAME_NODE, NAME_SERVICE,
+    NAMES, NameKey, POD_NETNS, PROTO_TCP, PrefixKey, RemoteFlags, SOCK_ORIGIN, SockOrigin, TRAFFIC,
+    TrafficBytes, TrafficKey, Tuple,
 };
 
 use crate::error::{Context as _, Error};
@@ -90,8 +91,7 @@ impl TrafficMeter {
         pods: &[PathBuf],
         now: Instant,
     ) -> Result<TrafficReading, Error> {
-        let table =
-            Table::<TrafficKey, TrafficBytes>::new(kernel.pins.require_map(&TRAFFIC)?, TRAFFIC);
+        let table = &kernel.maps[TRAFFIC];
         self.remove_idle(&table, now)?;
         // A connection that ends after this is missing from one reading, but never there twice.
         let mut ended: HashMap<_, _> = table
@@ -188,7 +188,7 @@ impl TrafficMeter {
         kernel: &Inspector,
         sockets: &mut Sockets,
     ) -> Result<Vec<MeteredConnection>, Error> {
-        let counters = MappedRows::<TrafficBytes>::open(&kernel.pins, &CT_BYTES, false)?;
+        let counters = MappedRows::open(&kernel.pins, &CT_BYTES, false)?;
         let mut open = Vec::new();
         let ends = |it: &Tuple| {
             [(it.src, it.src_port), (it.dst, it.dst_port)]
@@ -244,15 +244,11 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn local_clients(&self) -> Result<Vec<(Ip, String)>, Error> {
-        let addresses = self
-            .maps
-            .endpoints
+        let addresses = self.maps[ENDPOINTS]
             .dump()?
             .into_iter()
             .map(|(address, pod)| (address, pod.id));
-        let netns = self
-            .maps
-            .pod_netns
+        let netns = self.maps[POD_NETNS]
             .dump()?
             .into_iter()
             .map(|(cookie, pod)| (Ip::of_cookie(cookie), pod.endpoint));
@@ -267,7 +263,7 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn node_at(&self, address: IpAddr) -> Result<Option<(String, bool)>, Error> {
-        let remote = self.maps.ipcache.get(&PrefixKey {
+        let remote = self.maps[IPCACHE].get(&PrefixKey {
             bits: 128,
             addr: address.into(),
         })?;
@@ -295,9 +291,7 @@ impl Inspector {
     }
 
     fn name_by_id(&self, kind: u32, id: u32) -> Result<String, Error> {
-        Ok(self
-            .maps
-            .names
+        Ok(self.maps[NAMES]
             .get(&NameKey { kind, id })?
             .map(|name| name.as_str().to_owned())
             .unwrap_or_default())

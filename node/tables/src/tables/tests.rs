@@ -8,12 +8,11 @@ use skep_abi::Backend as Row;
 use skep_netmodel::{Algorithm, Backend, BackendState, Frontend, ObjectName, Options, PortName};
 
 use super::*;
-use crate::{Dump, decode_services};
+use crate::{Dump, MapDump, Order, RawEntry, decode_services};
 
 const LIMITS: Limits = Limits {
     frontends: 48,
     rows: 64,
-    sources: 16,
     maglev: 2_400,
 };
 
@@ -83,8 +82,7 @@ struct Kernel {
     rows: Vec<Row>,
     tables: Vec<MaglevRow>,
     names: BTreeMap<u32, String>,
-    sources: BTreeSet<SourcePrefix>,
-    port_ranges: BTreeMap<skep_abi::PortPrefix, skep_abi::RangeTarget>,
+    service_maps: BTreeMap<&'static str, BTreeMap<Vec<u8>, Vec<u8>>>,
 }
 
 impl Kernel {
@@ -117,18 +115,21 @@ impl Kernel {
             }
             self.tables[*base as usize..*base as usize + table.len()].copy_from_slice(table);
         }
-        self.sources.extend(&plan.sources);
+
         self.frontends.extend(plan.frontends.iter().copied());
-        self.port_ranges.extend(plan.port_ranges.iter().copied());
-        for key in &plan.removed_port_ranges {
-            assert!(self.port_ranges.remove(key).is_some());
+        for changes in &plan.service_maps {
+            let map = self.service_maps.entry(changes.map.name).or_default();
+            for entry in &changes.written {
+                map.insert(entry.key.clone(), entry.value.clone());
+            }
+            for key in &changes.removed {
+                assert!(map.remove(key).is_some());
+            }
         }
         for key in &plan.removed_frontends {
             assert!(self.frontends.remove(key).is_some());
         }
-        for source in &plan.removed_sources {
-            assert!(self.sources.remove(source));
-        }
+
         for id in &plan.removed_names {
             assert!(self.names.remove(id).is_some());
         }
@@ -136,6 +137,14 @@ impl Kernel {
     }
 
     fn dump(&self) -> Dump {
+        let dump = |map: &BTreeMap<Vec<u8>, Vec<u8>>| MapDump {
+            capacity: 16,
+            entries: map
+                .clone()
+                .into_iter()
+                .map(|(key, value)| RawEntry { key, value })
+                .collect(),
+        };
         Dump {
             frontends: self
                 .frontends
@@ -145,8 +154,11 @@ impl Kernel {
             rows: self.rows.clone(),
             tables: self.tables.clone(),
             names: self.names.clone().into_iter().collect(),
-            sources: self.sources.iter().copied().collect(),
-            port_ranges: self.port_ranges.clone().into_iter().collect(),
+            service_maps: self
+                .service_maps
+                .iter()
+                .map(|(name, map)| (*name, dump(map)))
+                .collect(),
         }
     }
 
@@ -259,7 +271,6 @@ fn a_table_too_small_is_refused_with_the_size_it_needs() {
     let mut tables = Tables::new(Limits {
         frontends: 4,
         rows: 4,
-        sources: 2,
         maglev: 64,
     });
     tables
@@ -406,22 +417,26 @@ fn source_ranges_precede_their_frontends_and_go_with_their_service() {
         crate::verify_services([&closed(&["10.0.0.0/8", "192.0.2.0/24"])], &kernel.dump())
             .is_empty()
     );
+    let found = crate::verify_services([&closed(&["10.0.0.0/8"])], &kernel.dump());
     assert_eq!(
-        crate::verify_services([&closed(&["10.0.0.0/8"])], &kernel.dump()).len(),
-        1
+        Vec::from_iter(found.iter().map(|one| one.table)),
+        ["SOURCES", "SVC"]
     );
+    assert_eq!(found[0].key, "service 1 from 192.0.2.0/24");
     let mut restored = Tables::restore(LIMITS, &kernel.dump());
     let plan = restored
         .plan_changes(&[set(closed(&["10.0.0.0/8"]))])
         .unwrap();
-    assert_eq!(plan.to_string(), "delete source 192.0.2.0 of 1\n");
+    assert_eq!(plan.to_string(), "SOURCES: write 0, delete 1\n");
+    assert_eq!(plan.service_maps[0].order, Order::BeforeFrontends);
     kernel.apply(&plan);
+    assert_eq!(shown(&kernel), ["10.0.0.0/8"]);
     kernel.apply(
         &restored
             .plan_changes(&[Change::Remove(name("web"))])
             .unwrap(),
     );
-    assert!(kernel.sources.is_empty() && kernel.frontends.is_empty());
+    assert!(kernel.service_maps["SOURCES"].is_empty() && kernel.frontends.is_empty());
     let many: Vec<String> = (0..17).map(|byte| format!("10.{byte}.0.0/16")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     assert_eq!(
@@ -599,13 +614,21 @@ fn a_port_range_moves_between_services_and_is_restored() {
         kernel.apply(&tables.plan_full([spec]).unwrap());
         assert_eq!(
             (
-                kernel.port_ranges.len(),
+                kernel.service_maps["PORT_RANGES"].len(),
                 crate::verify_services([spec], &kernel.dump())
             ),
             (10, vec![])
         );
     }
-    kernel.port_ranges.pop_last();
+    assert_eq!(
+        decode_services(&kernel.dump(), |_| None)[1].properties["port_range"],
+        "10000-19999"
+    );
+    kernel
+        .service_maps
+        .get_mut("PORT_RANGES")
+        .unwrap()
+        .pop_last();
     assert_eq!(
         crate::verify_services([&b], &kernel.dump())[0].key,
         "10.96.0.1:10000-10015/TCP"
@@ -618,15 +641,34 @@ fn a_port_range_moves_between_services_and_is_restored() {
         1
     );
     let orphans = Dump {
-        port_ranges: kernel.dump().port_ranges,
+        service_maps: kernel.dump().service_maps,
         ..Dump::default()
     };
     assert_eq!(
         Tables::restore(LIMITS, &orphans)
             .plan_full([])
             .unwrap()
-            .removed_port_ranges
+            .service_maps[0]
+            .removed
             .len(),
         9
     );
+}
+
+#[test]
+fn an_entry_that_another_service_has_taken_over_outlives_its_first_owner() {
+    let options = Options {
+        port_range: skep_netmodel::PortRange::parse("1024-2047"),
+        ..Options::default()
+    };
+    let [a, b] = ["a", "b"].map(|text| ServiceSpec {
+        options,
+        ..spec(text, 1, None, &active(&[1]))
+    });
+    let mut tables = Tables::new(LIMITS);
+    let mut kernel = Kernel::default();
+    for change in [set(a), set(b.clone()), Change::Remove(name("a"))] {
+        kernel.apply(&tables.plan_changes(&[change]).unwrap());
+    }
+    assert_eq!(crate::verify_services([&b], &kernel.dump()), []);
 }

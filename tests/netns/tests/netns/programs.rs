@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use skep_abi::Writer;
 use skep_bpf::Xdp;
 use skep_netmodel::RoutingMode;
 use skep_netns::{Cluster, Setup, World, budgets};
+use skep_tables::{MapCopies, Selection, browse};
 
 #[test]
 fn programs_load_within_their_budget() {
@@ -75,6 +77,39 @@ fn maps_are_listed_with_their_use() {
         .map(|row| row.pod)
         .collect();
     assert_eq!(pods, ["test/pod0", "test/pod1"]);
+}
+
+#[test]
+fn every_declared_map_has_a_pin_and_all_views() {
+    let world = World::new(1);
+    let kernel = world.datapath().inspect();
+    let rows = kernel.maps().unwrap();
+    let report = MapCopies::of(&*kernel).unwrap();
+    for spec in &skep_abi::MAPS {
+        let map = spec.name;
+        // The inspector opens each map by its pin, and checks the layout.
+        let row = rows.iter().find(|row| row.name == map).expect(map);
+        assert!(row.entries.is_some() || !spec.is_counted, "{map}");
+
+        let entries = kernel.entries(map).unwrap();
+        assert_eq!(entries.is_some(), spec.kind.is_listable(), "{map}");
+        let Some(entries) = entries else { continue };
+        assert!(entries.iter().all(|entry| !entry.key.is_empty()), "{map}");
+        // Programs may change their own maps between two reads.
+        if spec.is_counted && spec.writer != Writer::Programs {
+            assert_eq!(row.entries, Some(entries.len() as u32), "{map}");
+        }
+
+        let all = Selection {
+            map,
+            ..Selection::default()
+        };
+        let fields = browse(&*kernel, &all).unwrap().fields;
+        assert!(fields.iter().any(|field| field.is_key), "{map}");
+        assert_eq!(browse(&report, &all).unwrap().fields, fields, "{map}");
+    }
+    let layout = kernel.entries("KERNEL_LAYOUT").unwrap().unwrap();
+    assert!(layout[0].value.starts_with("skb_head="), "{layout:?}");
 }
 
 #[tokio::test]

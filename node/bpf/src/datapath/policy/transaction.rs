@@ -3,8 +3,9 @@
 //! Each changed entry is first written with its value before and after. One write of
 //! `POLICY_VERSION` then commits all of them. Entries to remove are deleted last.
 
-use aya::Pod;
-use skep_abi::{BlockPrefix, PolicyPrefix, Versioned};
+use skep_abi::{
+    BLOCKS, BlockPrefix, IDENTITIES, POLICY, POLICY_VERSION, Plain, PolicyPrefix, Versioned,
+};
 use skep_tables::PolicyPlan;
 
 use crate::error::Error;
@@ -28,40 +29,37 @@ impl Maps {
                 ..*key
             })
         };
-        self.policy
-            .stage(version, &plan.rows, &plan.removed_rows, wider_row)?;
-        self.blocks
-            .stage(version, &plan.blocks, &plan.removed_blocks, wider_block)?;
-        self.identities
-            .stage(version, &plan.peers, &plan.removed_peers, |_| None)?;
-        self.policy_version.put(&0, &(version + 1))
+        self[POLICY].stage(version, &plan.rows, &plan.removed_rows, wider_row)?;
+        self[BLOCKS].stage(version, &plan.blocks, &plan.removed_blocks, wider_block)?;
+        self[IDENTITIES].stage(version, &plan.peers, &plan.removed_peers, |_| None)?;
+        self[POLICY_VERSION].put(&0, &(version + 1))
     }
 
     /// Deletes the entries that a committed plan has removed.
     pub(super) fn clean_up(&self, plan: &PolicyPlan) -> Result<(), Error> {
         plan.removed_rows
             .iter()
-            .try_for_each(|key| self.policy.delete(key).map(drop))?;
+            .try_for_each(|key| self[POLICY].delete(key).map(drop))?;
         plan.removed_blocks
             .iter()
-            .try_for_each(|key| self.blocks.delete(key).map(drop))?;
+            .try_for_each(|key| self[BLOCKS].delete(key).map(drop))?;
         plan.removed_peers
             .iter()
-            .try_for_each(|key| self.identities.delete(key).map(drop))
+            .try_for_each(|key| self[IDENTITIES].delete(key).map(drop))
     }
 
     /// Undoes a transaction that was not committed, so that the next one does not commit it.
     pub(super) fn roll_back(&self) -> Result<(), Error> {
         let version = self.version()?;
-        self.policy.roll_back(version)?;
-        self.blocks.roll_back(version)?;
-        self.identities.roll_back(version)
+        self[POLICY].roll_back(version)?;
+        self[BLOCKS].roll_back(version)?;
+        self[IDENTITIES].roll_back(version)
     }
 }
 
-impl<K: Pod + Default + Ord, V: Copy + Default> Table<K, Versioned<V>>
+impl<K: Plain + Default + Ord, V: Copy + Default> Table<K, Versioned<V>>
 where
-    Versioned<V>: Pod,
+    Versioned<V>: Plain,
 {
     /// Writes the changes for the version after `version`. In a trie, an entry hides the shorter
     /// prefixes, so while it does not exist it has their value. `wider` removes a key's last bit.

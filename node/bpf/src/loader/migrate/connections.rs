@@ -81,9 +81,7 @@ impl FormerTable {
         programs: &Programs,
         attach: impl FnOnce() -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let config = Table::<u32, Config>::new(pins.require_map(&CONFIG)?, CONFIG)
-            .get(&0)?
-            .unwrap_or_default();
+        let config = Table::open(pins, CONFIG)?.get(&0)?.unwrap_or_default();
         let configs: Vec<_> = [&pins.require_map(&CONFIG)?]
             .into_iter()
             .chain(self.0.get(CONFIG.name))
