@@ -13,10 +13,13 @@ mod tiers;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use k8s_openapi::api::core::v1::Service;
 use serde::Serialize;
 
-pub use self::port_range::{PORT_RANGES, PortRange, RangedPort, parse_port_ranges, port_ranges};
-pub use self::tiers::{BACKUP, PREFER, Prefer, parse_backup, tier_conflicts};
+pub use self::port_range::{
+    PORT_RANGES, PortRange, RangedPort, parse_port_ranges, port_conflict, port_ranges,
+};
+pub use self::tiers::{BACKUP, PREFER, Prefer, parse_backup};
 
 /// Annotation of a Service: the name of an [`Algorithm`].
 pub const ALGORITHM: &str = "service.skep.io/lb-algorithm";
@@ -54,6 +57,15 @@ pub const SERVICE_ANNOTATIONS: [&str; 13] = [
     sleep::TARGET,
     SLOW_START,
     sleep::WAKE_TIMEOUT,
+];
+
+/// The annotations that a summary of a Service shows, each after its label.
+pub const SUMMARY_ANNOTATIONS: [(&str, &str); 5] = [
+    ("Port ranges", PORT_RANGES),
+    ("Prefers", PREFER),
+    ("Backup", BACKUP),
+    ("Scales to zero", sleep::TARGET),
+    ("Idle seconds", sleep::IDLE),
 ];
 
 /// The weight of a backend that has no annotation.
@@ -105,14 +117,14 @@ impl Algorithm {
     }
 }
 
-/// A Service's annotations.
+/// The settings of one port of a Service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Options {
     /// The algorithm. It is a hashed one if `dsr` is set.
     pub algorithm: Algorithm,
     /// Direct server return: backends on other nodes reply directly to external clients.
     pub dsr: bool,
-    /// The range of one port. [`port_ranges`] parses it, not [`Options::parse`].
+    /// The range of one port. [`Options::parse`] leaves it out.
     pub port_range: Option<PortRange>,
     /// Whether the range applies only at the cluster IP, because of a conflict.
     pub is_range_internal: bool,
@@ -128,6 +140,15 @@ pub struct Options {
     pub slow_start_s: u32,
     /// Scale from zero. [`Options::parse`] leaves it out, because it depends on the status too.
     pub sleep: Option<sleep::Sleep>,
+}
+
+/// The settings of all ports of a Service.
+#[derive(Debug)]
+pub struct ServiceOptions<'a> {
+    /// The annotations that were ignored.
+    pub invalid: Vec<Invalid>,
+    shared: Options,
+    ranges: Vec<RangedPort<'a>>,
 }
 
 /// An annotation that was ignored.
@@ -151,7 +172,52 @@ impl Invalid {
     }
 }
 
+impl<'a> ServiceOptions<'a> {
+    /// Parses a Service as a node does. Invalid annotations keep their defaults.
+    pub fn of(service: &'a Service) -> Self {
+        let annotations = service.metadata.annotations.as_ref();
+        let (mut shared, mut invalid) = annotations.map(Options::parse).unwrap_or_default();
+        shared.sleep = sleep::Sleep::of(service);
+        let ranges = port_ranges(service)
+            .map_err(|error| invalid.push(error))
+            .unwrap_or_default();
+        Self {
+            invalid,
+            shared,
+            ranges,
+        }
+    }
+
+    /// The settings of the port with this index in `spec.ports`.
+    pub fn for_port(&self, index: usize) -> Options {
+        let ranged = self.ranges.iter().find(|ranged| ranged.index == index);
+        Options {
+            port_range: ranged.map(|ranged| ranged.range),
+            ..self.shared
+        }
+    }
+}
+
+/// The annotations of a Service that the API server refuses: those that nodes ignore, and those
+/// that conflict.
+pub fn validate(service: &Service) -> Vec<Invalid> {
+    let mut invalid = ServiceOptions::of(service).invalid;
+    if let Some(annotations) = &service.metadata.annotations {
+        let name = service.metadata.name.as_deref().unwrap_or_default();
+        let spec = service.spec.as_ref();
+        let has_distribution = spec.is_some_and(|spec| spec.traffic_distribution.is_some());
+        invalid.extend(tiers::tier_conflicts(annotations, name, has_distribution));
+    }
+    invalid.extend(sleep::Settings::parse(service).err());
+    invalid
+}
+
 impl Options {
+    /// The number of keys that each frontend has in a node's tables.
+    pub fn keys_per_frontend(&self) -> usize {
+        1 + self.port_range.map_or(0, |range| range.blocks().count())
+    }
+
     /// Whether the backends are ordered in tiers.
     pub const fn has_tiers(&self) -> bool {
         self.prefer.is_some() || self.has_backup

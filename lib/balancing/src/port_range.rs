@@ -1,5 +1,6 @@
 //! Ranges of ports that a Service forwards along with a listed port.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
@@ -11,7 +12,8 @@ use crate::{ALGORITHM, Algorithm, Invalid};
 /// name of a port in its spec, or the number of one or several.
 pub const PORT_RANGES: &str = "service.skep.io/port-ranges";
 
-/// The bytes of a Service's annotation with port ranges. A longer one is invalid.
+/// The bytes of a Service's annotation with port ranges. A longer one is invalid. In the
+/// limits on table entries, each of the up to 30 blocks of a range counts as a frontend.
 #[doc(alias = "limit")]
 const PORT_RANGES_LEN_MAX: usize = 250;
 
@@ -113,6 +115,38 @@ pub fn port_ranges(service: &Service) -> Result<Vec<RangedPort<'_>>, Invalid> {
         return Ok(Vec::new());
     };
     parse_port_ranges(value, annotation(ALGORITHM), spec)
+}
+
+/// Why two Services cannot share an address because of their ports, as a description of `other`.
+/// `None` if they can.
+pub fn port_conflict(service: &Service, other: &Service) -> Option<&'static str> {
+    if covers(service, other) || covers(other, service) {
+        return Some("another Service, and the port range of one has ports of the other");
+    }
+    let is_shared = !listed_ports(service).is_disjoint(&listed_ports(other));
+    is_shared.then_some("another Service with the same port")
+}
+
+/// Whether a range of `service` has a port of `other`.
+fn covers(service: &Service, other: &Service) -> bool {
+    let other_ranges = port_ranges(other).unwrap_or_default();
+    let other_ports = listed_ports(other);
+    port_ranges(service).unwrap_or_default().iter().any(|own| {
+        let has =
+            |&(port, protocol): &(i32, &str)| protocol == own.protocol && own.range.contains(port);
+        other_ranges.iter().any(|other| own.overlaps(other)) || other_ports.iter().any(has)
+    })
+}
+
+/// The numbers and protocols in `spec.ports`.
+fn listed_ports(service: &Service) -> BTreeSet<(i32, &str)> {
+    let ports = service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ports.iter().flatten());
+    ports
+        .map(|port| (port.port, port.protocol.as_deref().unwrap_or("TCP")))
+        .collect()
 }
 
 /// As [`port_ranges`], from the values of [`PORT_RANGES`] and [`ALGORITHM`].
@@ -310,5 +344,28 @@ mod tests {
                 "{text}"
             );
         }
+    }
+
+    #[test]
+    fn services_share_an_address_unless_their_ranges_overlap() {
+        let with = |port: i32, range: &str| {
+            let mut service = Service::default();
+            let annotations = service.metadata.annotations.get_or_insert_default();
+            annotations.insert(PORT_RANGES.to_owned(), format!("{port}={range}"));
+            let port = ServicePort {
+                port,
+                ..ServicePort::default()
+            };
+            service.spec.get_or_insert_default().ports = Some(vec![port]);
+            service
+        };
+        let others = [
+            with(81, "200-299"),
+            with(81, "199-299"),
+            with(150, "200-299"),
+            with(81, "1-99"),
+        ];
+        let conflicts = others.map(|other| port_conflict(&with(80, "100-199"), &other).is_some());
+        assert_eq!(conflicts, [false, true, true, true]);
     }
 }

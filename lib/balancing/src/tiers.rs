@@ -53,7 +53,7 @@ pub fn parse_backup(annotations: &BTreeMap<String, String>) -> Result<Option<&st
 }
 
 /// The annotations that contradict the Service's name or its `spec.trafficDistribution`.
-pub fn tier_conflicts(
+pub(crate) fn tier_conflicts(
     annotations: &BTreeMap<String, String>,
     name: &str,
     has_distribution: bool,

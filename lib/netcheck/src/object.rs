@@ -5,8 +5,7 @@ use std::fmt;
 
 use k8s_openapi::api::core::v1::{ContainerPort, Probe, ServicePort, ServiceSpec, ServiceStatus};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use serde::Deserialize;
-use skep_balancing::{Invalid, RangedPort, parse_port_ranges};
+use serde::{Deserialize, Deserializer};
 
 use crate::Kind;
 
@@ -23,19 +22,9 @@ pub(crate) struct Meta {
     pub(crate) labels: Labels,
     pub(crate) creation_timestamp: Time,
     pub(crate) deletion_timestamp: Time,
-    pub(crate) annotations: Option<Box<Annotations>>,
-}
-
-#[derive(Default, Deserialize)]
-pub(crate) struct Annotations {
-    #[serde(rename = "service.skep.io/port-ranges")]
-    port_ranges: Option<String>,
-    #[serde(rename = "service.skep.io/lb-algorithm")]
-    algorithm: Option<String>,
-    #[serde(rename = "service.skep.io/backup")]
-    pub(crate) backup: Option<String>,
-    #[serde(rename = "service.skep.io/idle-seconds")]
-    pub(crate) idle: Option<String>,
+    /// Only those for load balancing.
+    #[serde(deserialize_with = "balancing_annotations")]
+    pub(crate) annotations: Labels,
 }
 
 #[derive(Default, Deserialize)]
@@ -180,14 +169,9 @@ impl Workload {
 }
 
 impl Service {
-    /// `None` without the annotation.
-    pub(crate) fn port_ranges(&self) -> Option<Result<Vec<RangedPort<'_>>, Invalid>> {
-        let annotations = self.metadata.annotations.as_ref()?;
-        Some(parse_port_ranges(
-            annotations.port_ranges.as_ref()?,
-            annotations.algorithm.as_deref(),
-            &self.spec,
-        ))
+    /// The value of one of Skep's annotations for load balancing.
+    pub(crate) fn annotation(&self, key: &str) -> Option<&str> {
+        self.metadata.annotations.get(key).map(String::as_str)
     }
 
     pub(crate) fn ports(&self) -> &[ServicePort] {
@@ -274,6 +258,15 @@ impl fmt::Display for Pod {
             None => write!(f, "pod {}", self.metadata.name),
         }
     }
+}
+
+fn balancing_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Labels, D::Error> {
+    let all = Option::<Labels>::deserialize(deserializer)?
+        .into_iter()
+        .flatten();
+    Ok(all
+        .filter(|(key, _)| key.starts_with(skep_balancing::PREFIX))
+        .collect())
 }
 
 pub(crate) fn protocol(field: &Option<String>) -> &str {

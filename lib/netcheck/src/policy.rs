@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use skep_kubernetes::selector;
 use skep_netmodel::{Direction, Tier};
 
-pub(crate) use self::effect::{blocks_range, blocks_service};
+pub(crate) use self::effect::{blocks_port, blocks_service};
 pub(crate) use self::model::Policy;
 use self::model::{Peer, Port, Rule};
 use crate::Kind;

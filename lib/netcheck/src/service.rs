@@ -1,6 +1,7 @@
 //! The checks of Services.
 
 mod backup;
+mod port_ranges;
 mod ports;
 mod readiness;
 mod sleep;
@@ -58,7 +59,7 @@ pub(crate) fn check_all<'a>(index: &mut Index<'a>) -> Exposed<'a> {
                     &mut exposed,
                 ),
             };
-            problems.extend(ports::invalid_ranges(service));
+            problems.extend(port_ranges::invalid(service));
             problems.extend(backup::check(index, service));
             problems.extend(load_balancer(index, service));
             problems.extend(conflict(index, service, &mut claims));
@@ -104,7 +105,7 @@ fn backends<'a>(
         problems.extend(stale_endpoints(index, service, &pods));
         problems.extend(
             policy::blocks_service(index, service, &pods)
-                .or_else(|| policy::blocks_range(index, service, &pods)),
+                .or_else(|| port_ranges::blocked(index, service, &pods)),
         );
     }
     problems
@@ -355,9 +356,7 @@ fn load_balancer(
         .map(|condition| format!(": {}", condition.message))
         .unwrap_or_default();
     let remedy = match spec.load_balancer_class.as_deref() {
-        _ if why.contains("port range") => {
-            "change the ports that overlap, or request another address".to_owned()
-        }
+        _ if port_ranges::caused(&why) => port_ranges::CONFLICT_REMEDY.to_owned(),
         None | Some("skep.io/load-balancer") => {
             "add a LoadBalancerIPPool with a free address for this Service".to_owned()
         }

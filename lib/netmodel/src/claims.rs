@@ -9,8 +9,8 @@ mod ranges;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use crate::ObjectName;
 use crate::spec::{Frontend, FrontendAddress, Protocol, ServiceSpec};
+use crate::{ObjectName, PortName, Problem};
 
 /// An address, a port and a protocol.
 type Key = (IpAddr, u16, Protocol);
@@ -30,26 +30,35 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
-    /// Replaces the claims of an owner. `current` are its specs so far. Returns the other owners
-    /// that gain or lose an address.
+    /// Replaces the claims of an owner, whose specs change from `current` to `wanted`. `node` has
+    /// the node's addresses. Returns the other owners that may gain or lose a frontend.
     pub(crate) fn set<'a>(
+        &mut self,
+        owner: (&ObjectName, i64),
+        current: impl Iterator<Item = &'a ServiceSpec>,
+        wanted: &mut BTreeMap<PortName, ServiceSpec>,
+        node: &[IpAddr],
+        problems: &mut Vec<Problem>,
+    ) -> BTreeSet<ObjectName> {
+        let mut others = self.set_frontends(owner, current, wanted.values());
+        others.extend(self.set_ranges(owner, wanted, node, problems));
+        others
+    }
+
+    fn set_frontends<'a, 'b>(
         &mut self,
         (owner, created_s): (&ObjectName, i64),
         current: impl Iterator<Item = &'a ServiceSpec>,
-        wanted: impl Iterator<Item = &'a ServiceSpec> + Clone,
+        wanted: impl Iterator<Item = &'b ServiceSpec> + Clone,
     ) -> BTreeSet<ObjectName> {
         let mut others = BTreeSet::new();
         // Add the new ones first, so that an address in both sets never counts as free.
         cluster_ips(wanted.clone()).for_each(|ip| others.extend(self.count_cluster_ip(ip, true)));
         cluster_ips(current).for_each(|ip| others.extend(self.count_cluster_ip(ip, false)));
+
         let claim = |spec: &ServiceSpec, frontend: &Frontend| {
-            Some((
-                key(spec.protocol, frontend)?,
-                (
-                    !matches!(frontend.address, FrontendAddress::Balancer(_)),
-                    created_s,
-                ),
-            ))
+            let is_balancer = matches!(frontend.address, FrontendAddress::Balancer(_));
+            Some((key(spec.protocol, frontend)?, (!is_balancer, created_s)))
         };
         let claims: BTreeSet<(Key, Rank)> = wanted
             .flat_map(|spec| {
@@ -58,17 +67,20 @@ impl Claims {
                     .filter_map(move |frontend| claim(spec, frontend))
             })
             .collect();
+
         let former = self.by_owner.remove(owner).unwrap_or_default();
         for claim @ (key, rank) in claims.symmetric_difference(&former) {
             let claimants = self.claimants.entry(*key).or_default();
             let before = claimants.first().map(|(_, first)| first.clone());
             let entry = (*rank, owner.clone());
-            let _changed = if claims.contains(claim) {
-                claimants.insert(entry)
+            if claims.contains(claim) {
+                claimants.insert(entry);
             } else {
-                claimants.remove(&entry)
-            };
+                claimants.remove(&entry);
+            }
+
             let after = claimants.first().map(|(_, first)| first.clone());
+            // Only the first claimant is served, so a change further back affects nobody.
             if before != after {
                 others.extend(before.into_iter().chain(after));
             }
@@ -76,6 +88,7 @@ impl Claims {
                 self.claimants.remove(key);
             }
         }
+
         if !claims.is_empty() {
             self.by_owner.insert(owner.clone(), claims);
         }
@@ -92,6 +105,8 @@ impl Claims {
     ) -> bool {
         key(protocol, frontend).is_none_or(|key| {
             let first = self.claimants.get(&key).and_then(BTreeSet::first);
+            // External IPs yield to a load balancer's range. Host ports do not, since no range
+            // applies at a node's address.
             let yields = |(is_external, created_s): Rank| {
                 is_external && created_s != HOST_PORT_CREATED_S && self.ranges.covers(owner, key)
             };

@@ -24,9 +24,9 @@ use crate::spec::{
 use crate::traffic::{Hints, Locality, NodeIdentity, Policy};
 use crate::{Cause, Edit, ObjectName, PortName, Problem, Quota};
 
-/// Table entries for the Services of one namespace on a node. A frontend, a source range or a
-/// block of a port range counts as 16, and a backend or four table slots as one. Beyond the limit,
-/// the largest Services of the namespace are not served and get an Event.
+/// Table entries for the Services of one namespace on a node. A frontend or a source range counts
+/// as 16, and a backend or four table slots as one. Beyond the limit, the largest
+/// Services of the namespace are not served and get an Event.
 #[doc(alias = "limit")]
 const NAMESPACE_SERVICE_ENTRIES_MAX: u64 = 1 << 21;
 /// Table entries for one Service, counted like those of a namespace. A node writes a Service in one
@@ -268,10 +268,9 @@ impl Model {
         self.node.addresses = addresses;
         let pods = std::mem::take(&mut self.host_ports);
         let mut all = self.replace_host_ports(&pods);
-        self.claims
-            .range_owners()
-            .iter()
-            .for_each(|service| all.extend(self.refresh(service)));
+        for service in self.claims.node_dependent_owners() {
+            all.extend(self.refresh(&service));
+        }
         all
     }
 
@@ -510,13 +509,12 @@ impl Model {
                 .into_iter()
                 .flatten()
                 .map(|spec| &**spec);
-            owners.extend(self.claims.set((&owner, created_s), current, next.values()));
-            owners.extend(self.claims.set_ranges(
-                (&owner, created_s),
-                &mut next,
-                &self.node.addresses,
-                &mut all.problems,
-            ));
+            let node = &self.node.addresses;
+            let claimant = (&owner, created_s);
+            owners.extend(
+                self.claims
+                    .set(claimant, current, &mut next, node, &mut all.problems),
+            );
             all.problems.extend(self.remove_taken(&owner, &mut next));
             all.changes.extend(self.replace_specs(&owner, next));
             owners.extend(self.take_outdated(&owner));
@@ -725,12 +723,8 @@ fn entries<'a>(service: &Decoded, slices: impl Iterator<Item = &'a Candidates> +
         } else {
             0
         };
-        let blocks = port
-            .options
-            .port_range
-            .map_or(0, |range| range.blocks().count());
-        let frontends =
-            service.frontends(port).count() * (1 + blocks) + service.sources(port).count();
+        let keys = service.frontends(port).count() * port.options.keys_per_frontend();
+        let frontends = keys + service.sources(port).count();
         let backends = backends
             * if port.options.has_tiers() {
                 TIERED_BACKEND_ENTRIES

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
+use skep_balancing::ServiceOptions;
 
 use crate::problem::{Cause, Problem};
-use crate::sleep::Sleep;
 use crate::spec::{Frontend, FrontendAddress, Protocol, Scope};
 use crate::traffic::Policy;
 use crate::{ObjectName, Options, PortName};
@@ -122,36 +122,19 @@ pub(crate) fn decode_service(
     if foreign || spec.type_.as_deref() == Some("ExternalName") {
         return Decoded::default();
     }
-    let mut addresses: Vec<FrontendAddress> = Vec::with_capacity(1);
-    let listed = spec.cluster_ips.as_deref().filter(|ips| !ips.is_empty());
-    let single = spec.cluster_ip.as_slice();
-    for (index, text) in listed.unwrap_or(single).iter().enumerate() {
-        match text.parse() {
-            Ok(address) => addresses.push(FrontendAddress::Ip(address)),
-            Err(_) if text.is_empty() || text == "None" => return Decoded::default(),
-            Err(_) => problems.push(Problem::new(
-                "Service",
-                name,
-                format!("spec.clusterIPs[{index}]"),
-                text,
-            )),
-        }
-    }
-    let has = |v4: bool| {
+
+    let Some(mut addresses) = cluster_ips(spec, name, problems) else {
+        return Decoded::default();
+    };
+    // Only the families of the cluster IPs are served, also at other addresses.
+    let has_family = |v6: &bool| {
         addresses
             .iter()
-            .any(|address| address.ip().is_some_and(|ip| ip.is_ipv4() == v4))
+            .filter_map(|it| it.ip())
+            .any(|ip| ip.is_ipv6() == *v6)
     };
-    let families: Vec<bool> = [true, false].into_iter().filter(|&v4| has(v4)).collect();
-    let affinity_timeout_s = match spec.session_affinity.as_deref() {
-        Some("ClientIP") => spec
-            .session_affinity_config
-            .as_ref()
-            .and_then(|config| config.client_ip.as_ref()?.timeout_seconds)
-            .and_then(|seconds| u32::try_from(seconds).ok())
-            .unwrap_or(AFFINITY_TIMEOUT_DEFAULT_S),
-        _ => 0,
-    };
+    let families: Vec<bool> = [false, true].into_iter().filter(has_family).collect();
+
     let external = external_addresses(spec, service, name, problems);
     let field = "spec.externalIPs and status.loadBalancer.ingress";
     if fits(spec, external.len(), field, name, problems) {
@@ -159,90 +142,77 @@ pub(crate) fn decode_service(
     }
     addresses.sort_unstable();
     addresses.dedup();
-    let (mut sources, open) = source_ranges(spec, name, problems);
-    if !open
-        || !fits(
-            spec,
-            sources.len(),
-            "spec.loadBalancerSourceRanges",
-            name,
-            problems,
-        )
-    {
+
+    let field = "spec.loadBalancerSourceRanges";
+    let sources = source_ranges(spec, name, problems)
+        .filter(|ranges| fits(spec, ranges.len(), field, name, problems));
+    if sources.is_none() {
         // Without the ranges, these addresses would be open to everyone.
         addresses.retain(|address| !matches!(address, FrontendAddress::Balancer(_)));
-        sources = Vec::new();
     }
-    let (options, invalid) = service
-        .metadata
-        .annotations
-        .as_ref()
-        .map(Options::parse)
-        .unwrap_or_default();
-    problems.extend(
-        invalid
-            .into_iter()
-            .map(|invalid| Problem::annotation("Service", name, &invalid)),
-    );
-    let ranges = crate::port_ranges(service)
-        .map_err(|it| problems.push(Problem::annotation("Service", name, &it)));
-    let range_of = |index| {
-        ranges
-            .iter()
-            .flatten()
-            .find(|it| it.index == index)
-            .map(|it| it.range)
-    };
-    let options = Options {
-        sleep: Sleep::of(service),
-        ..options
-    };
+    addresses.shrink_to_fit();
+
+    let options = ServiceOptions::of(service);
+    let invalid = options.invalid.iter();
+    problems.extend(invalid.map(|invalid| Problem::annotation("Service", name, invalid)));
+
     let mut ports = Vec::with_capacity(spec.ports.as_ref().map_or(0, Vec::len) * families.len());
     for (index, port) in spec.ports.iter().flatten().enumerate() {
-        let Some(decoded) = decode_port(port, index, name, problems) else {
+        let Some(mut port) = decode_port(spec, port, index, name, problems) else {
             continue;
         };
-        let Some(number) = port_number(
-            port.port,
-            format_args!("spec.ports[{index}].port"),
-            name,
-            problems,
-        ) else {
-            continue;
-        };
-        for &v4 in &families {
-            ports.push(Port {
-                name: PortName {
-                    v6: !v4,
-                    ..decoded.name.clone()
-                },
-                number,
-                node_port: decoded.node_port,
-                affinity_timeout_s,
-                options: Options {
-                    port_range: range_of(index),
-                    ..options
-                },
-                internal: Policy::of(spec.internal_traffic_policy.as_deref()),
-                external: Policy::of(spec.external_traffic_policy.as_deref()),
-                protocol: decoded.protocol,
-            });
+        port.options = options.for_port(index);
+        for &v6 in &families {
+            port.name.v6 = v6;
+            ports.push(port.clone());
         }
     }
     ports.shrink_to_fit();
-    addresses.shrink_to_fit();
-    let created_s = service
-        .metadata
-        .creation_timestamp
-        .as_ref()
-        .map_or(0, |time| time.0.as_second());
+
+    let created = service.metadata.creation_timestamp.as_ref();
     Decoded {
         ports,
         health_port: health_port(spec, name, problems),
-        created_s,
+        created_s: created.map_or(0, |time| time.0.as_second()),
         addresses,
-        sources,
+        sources: sources.unwrap_or_default(),
     }
+}
+
+/// The valid cluster IPs. `None` for a headless Service.
+fn cluster_ips(
+    spec: &ServiceSpec,
+    name: &ObjectName,
+    problems: &mut Vec<Problem>,
+) -> Option<Vec<FrontendAddress>> {
+    // The network stream leaves out the list if it has only `clusterIP`.
+    let listed = spec.cluster_ips.as_deref().filter(|ips| !ips.is_empty());
+    let texts = listed.unwrap_or(spec.cluster_ip.as_slice());
+
+    let mut addresses = Vec::with_capacity(1);
+    for (index, text) in texts.iter().enumerate() {
+        match text.parse() {
+            Ok(address) => addresses.push(FrontendAddress::Ip(address)),
+            Err(_) if text.is_empty() || text == "None" => return None,
+            Err(_) => {
+                let field = format!("spec.clusterIPs[{index}]");
+                problems.push(Problem::new("Service", name, field, text));
+            }
+        }
+    }
+    Some(addresses)
+}
+
+/// The timeout of session affinity; 0 if there is none.
+fn affinity_timeout_s(spec: &ServiceSpec) -> u32 {
+    if spec.session_affinity.as_deref() != Some("ClientIP") {
+        return 0;
+    }
+    let config = spec.session_affinity_config.as_ref();
+    let seconds = config.and_then(|config| config.client_ip.as_ref()?.timeout_seconds);
+    seconds
+        .and_then(|seconds| u32::try_from(seconds).ok())
+        .unwrap_or(AFFINITY_TIMEOUT_DEFAULT_S)
 }
 
 /// Whether each port can have the `len` entries of a list.
@@ -275,15 +245,15 @@ fn health_port(spec: &ServiceSpec, name: &ObjectName, problems: &mut Vec<Problem
     port_number(number, "spec.healthCheckNodePort", name, problems)
 }
 
-/// Client prefixes for the load balancer's addresses, empty if there is no limit; and `false` if
-/// one is not valid.
+/// Client prefixes for the load balancer's addresses, empty if there is no limit. `None` if one
+/// is invalid.
 fn source_ranges(
     spec: &ServiceSpec,
     name: &ObjectName,
     problems: &mut Vec<Problem>,
-) -> (Vec<IpNet>, bool) {
+) -> Option<Vec<IpNet>> {
     let mut ranges = Vec::new();
-    let mut whole = true;
+    let mut is_valid = true;
     if spec.type_.as_deref() == Some("LoadBalancer") {
         for (index, text) in spec
             .load_balancer_source_ranges
@@ -296,19 +266,19 @@ fn source_ranges(
                 Err(_) => {
                     let field = format!("spec.loadBalancerSourceRanges[{index}]");
                     problems.push(Problem::new("Service", name, field, text));
-                    whole = false;
+                    is_valid = false;
                 }
             }
         }
     }
+
     ranges.sort_unstable();
     ranges.dedup();
-    if ranges.iter().any(|range| range.prefix_len() == 0)
-        && ranges.iter().all(|range| range.prefix_len() == 0)
-    {
+    // Ranges that allow everyone need no lookup.
+    if ranges.iter().all(|range| range.prefix_len() == 0) {
         ranges.clear();
     }
-    (ranges, whole)
+    is_valid.then_some(ranges)
 }
 
 /// External IPs, and the load balancer's addresses with the mode `VIP`.
@@ -330,6 +300,8 @@ fn external_addresses(
             )),
         }
     }
+
+    // The status may outlast a change of the Service's type.
     if spec.type_.as_deref() != Some("LoadBalancer") {
         return addresses;
     }
@@ -342,6 +314,7 @@ fn external_addresses(
         .into_iter()
         .flatten()
         .enumerate();
+    // With the mode `Proxy`, clients must go through the load balancer (KEP-1860).
     for (index, ingress) in
         ingress.filter(|(_, one)| matches!(one.ip_mode.as_deref(), None | Some("VIP")))
     {
@@ -359,30 +332,27 @@ fn external_addresses(
     addresses
 }
 
-/// Name, protocol and node port.
+/// A port for IPv4, with the default options. `None` if its protocol or number is invalid.
 fn decode_port(
+    spec: &ServiceSpec,
     port: &ServicePort,
     index: usize,
     name: &ObjectName,
     problems: &mut Vec<Problem>,
 ) -> Option<Port> {
-    let protocol = match port.protocol.as_deref() {
-        None | Some("TCP") => Protocol::Tcp,
-        Some("UDP") => Protocol::Udp,
-        Some("SCTP") => Protocol::Sctp,
-        Some(other) => {
-            problems.push(Problem::new(
-                "Service",
-                name,
-                format!("spec.ports[{index}].protocol"),
-                other,
-            ));
-            return None;
-        }
+    let Some(protocol) = Protocol::decode(port.protocol.as_deref()) else {
+        let field = format!("spec.ports[{index}].protocol");
+        let value = port.protocol.as_deref().unwrap_or_default();
+        problems.push(Problem::new("Service", name, field, value));
+        return None;
     };
+
+    // The API has 0 for "no node port".
     let node_port = port.node_port.filter(|&number| number != 0);
     let field = format_args!("spec.ports[{index}].nodePort");
     let node_port = node_port.and_then(|number| port_number(number, field, name, problems));
+
+    let field = format_args!("spec.ports[{index}].port");
     Some(Port {
         name: PortName {
             service: name.clone(),
@@ -391,12 +361,12 @@ fn decode_port(
             v6: false,
         },
         protocol,
-        number: 0,
+        number: port_number(port.port, field, name, problems)?,
         node_port,
-        affinity_timeout_s: 0,
+        affinity_timeout_s: affinity_timeout_s(spec),
         options: Options::default(),
-        internal: Policy::default(),
-        external: Policy::default(),
+        internal: Policy::of(spec.internal_traffic_policy.as_deref()),
+        external: Policy::of(spec.external_traffic_policy.as_deref()),
     })
 }
 

@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::round_robin::cycle;
 use crate::slice::ClusterId;
 use crate::tiers::{BackendTier, Tiers};
-use crate::{Algorithm, Options, PortName, PortRange, WEIGHT_DEFAULT, maglev_size};
+use crate::{Algorithm, Options, PortName, WEIGHT_DEFAULT, maglev_size};
 
 /// A table for the source hash has room for at least this many backends. Its size then does not
 /// change while a small Service is scaled, which would move most clients.
@@ -121,36 +121,6 @@ impl ServiceSpec {
                     .ok()?,
             )
         })
-    }
-
-    /// The frontends that have the port's range, in one scope.
-    pub fn ranges(&self) -> impl Iterator<Item = (&Frontend, IpAddr, PortRange)> {
-        self.options.port_range.into_iter().flat_map(move |range| {
-            let frontends = self
-                .frontends
-                .iter()
-                .filter(|frontend| frontend.scope == Scope::External);
-            frontends.filter_map(move |frontend| match frontend.address {
-                FrontendAddress::Ip(ip) => Some((frontend, ip, range)),
-                FrontendAddress::Balancer(ip) if !self.options.is_range_internal => {
-                    Some((frontend, ip, range))
-                }
-                _ => None,
-            })
-        })
-    }
-
-    /// The active backend that has got a connection to `end` through the port's range.
-    pub fn range_backend(&self, end: SocketAddr) -> Option<SocketAddr> {
-        self.options
-            .port_range
-            .filter(|range| range.contains(end.port()))?;
-        let at = self
-            .backends
-            .binary_search_by_key(&(BackendState::Active, end.ip()), |it| {
-                (it.state, it.address)
-            });
-        self.backends.get(at.ok()?).map(Backend::end)
     }
 
     /// The slots of the table that each frontend uses; 0 for those that use none. The table is a

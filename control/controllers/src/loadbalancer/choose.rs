@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
-use skep_balancing::{LOAD_BALANCER_IPS, SHARING_KEY};
+use skep_balancing::{LOAD_BALANCER_IPS, SHARING_KEY, port_conflict};
 
 use super::pool::LoadBalancerIPPool;
 use crate::objects::{namespace, uid};
@@ -159,41 +159,14 @@ fn conflict(service: &Service, other: &Service) -> Option<&'static str> {
             .and_then(|spec| spec.external_traffic_policy.as_deref())
             == Some("Local")
     };
-    let ports = |service: &Service| -> BTreeSet<(i32, String)> {
-        let ports = service
-            .spec
-            .iter()
-            .flat_map(|spec| spec.ports.iter().flatten());
-        ports
-            .map(|port| {
-                (
-                    port.port,
-                    port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()),
-                )
-            })
-            .collect()
-    };
-    let covers = |one: &Service, other: &Service| {
-        let [own, others] =
-            [one, other].map(|it| skep_balancing::port_ranges(it).unwrap_or_default());
-        let listed = ports(other);
-        own.iter().any(|it| {
-            others.iter().any(|other| it.overlaps(other))
-                || listed
-                    .iter()
-                    .any(|(port, protocol)| protocol == it.protocol && it.range.contains(*port))
-        })
-    };
     let key = annotation(service, SHARING_KEY);
     if key.is_none() || key != annotation(other, SHARING_KEY) {
         Some("another Service, and they do not have the same sharing key")
     } else if is_local(service) || is_local(other) {
         // Their backends may be on different nodes, and only one node can announce an address.
         Some("another Service, and one of them has the externalTrafficPolicy Local")
-    } else if covers(service, other) || covers(other, service) {
-        Some("another Service, and the port range of one has ports of the other")
     } else {
-        (!ports(service).is_disjoint(&ports(other))).then_some("another Service with the same port")
+        port_conflict(service, other)
     }
 }
 
@@ -321,29 +294,6 @@ mod tests {
         assert_eq!(
             choose(&typo, &pools, &|_| Vec::new()).given,
             addresses(&typo)
-        );
-    }
-
-    #[test]
-    fn port_ranges_share_an_address_unless_they_overlap() {
-        let with = |port: u16, range: &str| {
-            let annotations =
-                json!({SHARING_KEY: "k", skep_balancing::PORT_RANGES: format!("{port}={range}")});
-            service(
-                range,
-                "",
-                json!({"/metadata/annotations": annotations, "/spec/ports": [{"port": port}]}),
-            )
-        };
-        let others = [
-            with(81, "200-299"),
-            with(81, "199-299"),
-            with(150, "200-299"),
-            with(81, "1-99"),
-        ];
-        assert_eq!(
-            others.map(|other| conflict(&with(80, "100-199"), &other).is_some()),
-            [false, true, true, true]
         );
     }
 

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use skep_balancing::{PortRange, RangedPort};
 use skep_netmodel::{Action, Direction, Tier};
 
 use super::model::{Peer, Policy, Rule};
@@ -70,42 +69,11 @@ pub(crate) fn blocks_service(
     ))
 }
 
-/// Reports a port range whose first or last port no pod admits.
-pub(crate) fn blocks_range(index: &Index<'_>, service: &Service, pods: &[&Pod]) -> Option<Problem> {
-    // With all ports, policies are meant to choose.
-    let mut ranges = service
-        .port_ranges()?
-        .ok()?
-        .into_iter()
-        .filter(|it| it.range != PortRange::ALL);
-    ranges.find_map(
-        |RangedPort {
-             range, protocol, ..
-         }| {
-            let denies = |pod: &Pod, number: u16| {
-                let overlap = |_: &Policy, rule: &Rule| rule.overlap(pod, number.into(), protocol);
-                denier(
-                    index,
-                    &index.policies_of(pod),
-                    Direction::Ingress,
-                    pod,
-                    &overlap,
-                )
-                .is_some()
-            };
-            let number = [range.first, range.last]
-                .into_iter()
-                .find(|it| pods.iter().all(|pod| denies(pod, *it)))?;
-            let cause = format!(
-                "the pods' policies do not admit port {number} of the range {range}/{protocol}"
-            );
-            let remedy = format!(
-                "allow ingress with port {} and endPort {}",
-                range.first, range.last
-            );
-            Some(Warning.of("BlockedByPolicy", &cause, &remedy))
-        },
-    )
+/// Whether the policies of a pod deny all pods' connections to a port.
+pub(crate) fn blocks_port(index: &Index<'_>, pod: &Pod, number: u16, protocol: &str) -> bool {
+    let policies = index.policies_of(pod);
+    let overlap = |_: &Policy, rule: &Rule| rule.overlap(pod, number.into(), protocol);
+    denier(index, &policies, Direction::Ingress, pod, &overlap).is_some()
 }
 
 /// Reports a policy that allows destinations with names, but whose pods cannot resolve them.

@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::ServicePort;
 use skep_balancing::BACKUP;
+use skep_balancing::sleep::IDLE;
 
 use crate::Severity::Warning;
 use crate::finding::Problem;
@@ -9,7 +10,7 @@ use crate::index::Index;
 use crate::object::{Service, protocol};
 
 pub(super) fn check(index: &Index<'_>, service: &Service) -> Option<Problem> {
-    let name = service.metadata.annotations.as_ref()?.backup.as_deref()?;
+    let name = service.annotation(BACKUP)?;
     let unusable = |cause: &str, remedy: &str| {
         Some(Warning.of(
             "BackupUnusable",
@@ -32,12 +33,7 @@ pub(super) fn check(index: &Index<'_>, service: &Service) -> Option<Problem> {
     {
         return unusable("is not used", "give both Services a cluster IP");
     }
-    if backup
-        .metadata
-        .annotations
-        .as_ref()
-        .is_some_and(|all| all.idle.is_some())
-    {
+    if backup.annotation(IDLE).is_some() {
         return unusable(
             "scales to zero, and this Service does not wake it",
             "remove the backup's idle time",

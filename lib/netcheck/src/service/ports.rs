@@ -27,20 +27,6 @@ pub(super) fn check(service: &Service, pods: &[&Pod]) -> Vec<Problem> {
     service.ports().iter().filter_map(check).collect()
 }
 
-/// Only Skep's API server refuses them.
-pub(super) fn invalid_ranges(service: &Service) -> Option<Problem> {
-    let invalid = service.port_ranges()?.err()?;
-    let cause = format!(
-        "{} is ignored because of {:?}",
-        invalid.annotation, invalid.value
-    );
-    Some(Error.of(
-        "InvalidPortRanges",
-        &cause,
-        &format!("it {}", invalid.detail),
-    ))
-}
-
 fn named(service: &Service, port: &ServicePort, name: &str, pods: &[&Pod]) -> Option<Problem> {
     let lacking = Vec::from_iter(pods.iter().filter(|pod| pod.target(port).is_none()));
     let pod = lacking.first()?;

@@ -1,13 +1,18 @@
-//! Claims of port ranges at load balancer addresses. A range loses to that of an older Service, and
+//! Port ranges, and their claims at load balancer addresses.
+//!
+//! A range loses to that of an older Service, and
 //! wins over external IPs. Ports that a load balancer lists are served inside any range.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use skep_balancing::PORT_RANGES;
 
 use super::{Claims, Key};
-use crate::{Cause, ObjectName, PortName, PortRange, Problem, Protocol, ServiceSpec};
+use crate::{
+    Backend, BackendState, Cause, Frontend, FrontendAddress, ObjectName, PortName, PortRange,
+    Problem, Protocol, Scope, ServiceSpec,
+};
 
 /// Port ranges of one protocol at one load balancer address. Those of younger Services apply only
 /// at their cluster IPs, and the Services get an Event.
@@ -22,6 +27,38 @@ type Claim = (i64, ObjectName, PortRange);
 pub(super) struct RangeClaims {
     claims: HashMap<Place, BTreeSet<Claim>>,
     by_owner: HashMap<ObjectName, BTreeSet<(Place, Claim)>>,
+}
+
+impl ServiceSpec {
+    /// The frontends that have the port's range, in one scope.
+    pub fn ranges(&self) -> impl Iterator<Item = (&Frontend, IpAddr, PortRange)> {
+        self.options.port_range.into_iter().flat_map(move |range| {
+            let frontends = self
+                .frontends
+                .iter()
+                .filter(|frontend| frontend.scope == Scope::External);
+            frontends.filter_map(move |frontend| match frontend.address {
+                FrontendAddress::Ip(ip) => Some((frontend, ip, range)),
+                FrontendAddress::Balancer(ip) if !self.options.is_range_internal => {
+                    Some((frontend, ip, range))
+                }
+                _ => None,
+            })
+        })
+    }
+
+    /// The active backend that has got a connection to `end` through the port's range.
+    pub fn range_backend(&self, end: SocketAddr) -> Option<SocketAddr> {
+        self.options
+            .port_range
+            .filter(|range| range.contains(end.port()))?;
+        let at = self
+            .backends
+            .binary_search_by_key(&(BackendState::Active, end.ip()), |it| {
+                (it.state, it.address)
+            });
+        self.backends.get(at.ok()?).map(Backend::end)
+    }
 }
 
 impl RangeClaims {
@@ -49,10 +86,12 @@ impl RangeClaims {
             .at((ip, protocol))
             .find(|(.., other)| other.overlaps(range))
         {
+            // The oldest claim that overlaps wins, and a range overlaps itself.
             Some((_, first, _)) if first == owner => None,
             Some(_) => Some(Cause::Taken(format!(
                 "a part of {range}/{protocol} at {ip}"
             ))),
+            // Not even the range's own claim is among those that count.
             None => Some(Cause::Limit(format!(
                 "{ip} has more than {ADDRESS_PORT_RANGES_MAX} port ranges; {range} applies only at the cluster IP"
             ))),
@@ -63,7 +102,7 @@ impl RangeClaims {
 impl Claims {
     /// Replaces the claims of an owner's ranges, and confines those that lose to the cluster IP.
     /// Returns the other owners that may gain or lose.
-    pub(crate) fn set_ranges(
+    pub(super) fn set_ranges(
         &mut self,
         (owner, created_s): (&ObjectName, i64),
         specs: &mut BTreeMap<PortName, ServiceSpec>,
@@ -74,6 +113,7 @@ impl Claims {
         let wanted: BTreeSet<(Place, Claim)> =
             specs.values().flat_map(claimed).map(claim).collect();
         let former = self.ranges.by_owner.remove(owner).unwrap_or_default();
+
         let mut others = BTreeSet::new();
         for change @ (place, claim) in wanted.symmetric_difference(&former) {
             let all = self.ranges.claims.entry(*place).or_default();
@@ -98,6 +138,7 @@ impl Claims {
         if !wanted.is_empty() {
             self.ranges.by_owner.insert(owner.clone(), wanted);
         }
+
         for spec in specs.values_mut() {
             // Such a load balancer also has the other nodes' addresses, which may be unknown here.
             let at_node =
@@ -111,6 +152,7 @@ impl Claims {
             let cause = at_node.or_else(|| {
                 claimed(spec).find_map(|(at, range)| self.ranges.refusal(owner, at, range))
             });
+
             spec.options.is_range_internal = cause.is_some();
             let problem = |cause| {
                 Problem::limit(
@@ -125,8 +167,8 @@ impl Claims {
         others
     }
 
-    /// The Services that claim a range.
-    pub(crate) fn range_owners(&self) -> BTreeSet<ObjectName> {
+    /// The Services whose claims depend on the node's addresses: those with a range.
+    pub(crate) fn node_dependent_owners(&self) -> BTreeSet<ObjectName> {
         self.ranges.by_owner.keys().cloned().collect()
     }
 

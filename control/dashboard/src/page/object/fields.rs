@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use maud::{Markup, html};
 use serde_json::Value;
+use skep_balancing::SUMMARY_ANNOTATIONS;
 
 use super::{containers, labels, state};
 use crate::kind::{Kind, NODES, PODS};
@@ -50,22 +51,8 @@ fn fields(plural: &str) -> &'static [Field] {
         "services" => &[
             ("Type", "/spec/type"),
             ("Cluster IP", "/spec/clusterIP"),
-            (
-                "Port ranges",
-                "/metadata/annotations/service.skep.io~1port-ranges",
-            ),
-            ("Prefers", "/metadata/annotations/service.skep.io~1prefer"),
-            ("Backup", "/metadata/annotations/service.skep.io~1backup"),
             ("External name", "/spec/externalName"),
             ("Session affinity", "/spec/sessionAffinity"),
-            (
-                "Scales to zero",
-                "/metadata/annotations/service.skep.io~1scale-target",
-            ),
-            (
-                "Idle seconds",
-                "/metadata/annotations/service.skep.io~1idle-seconds",
-            ),
         ],
         "persistentvolumeclaims" => &[
             ("Capacity", "/status/capacity/storage"),
@@ -104,6 +91,11 @@ pub(super) fn view(visit: &Visit, kind: &Kind<'_>, namespace: &str, object: &Val
     let present = fields(kind.plural)
         .iter()
         .filter_map(|(label, pointer)| Some((label, plain(object.pointer(pointer)?)?)));
+    let annotations = SUMMARY_ANNOTATIONS
+        .iter()
+        .filter(|_| kind.plural == "services")
+        .filter_map(|(label, key)| Some((label, plain(&metadata["annotations"][key])?)));
+    let present = present.chain(annotations);
     html! {
         dl.fields {
             @if kind.plural == PODS.plural { (field("Status", &state(containers::pod_status(object)))) }

@@ -362,34 +362,11 @@ pub(super) fn status(errors: &mut Errors, service: &Service) {
 
 /// Validates the annotations of Skep's load balancing. An update may keep a stored invalid value.
 pub(super) fn balancing(errors: &mut Errors, new: &Service, old: Option<&Service>) {
-    let invalid = |service: &Service| {
-        let Some(all) = &service.metadata.annotations else {
-            return Vec::new();
-        };
-        let name = service.metadata.name.as_deref().unwrap_or_default();
-        let has_distribution = service
-            .spec
-            .as_ref()
-            .is_some_and(|spec| spec.traffic_distribution.is_some());
-        [
-            skep_balancing::Options::parse(all).1,
-            skep_balancing::tier_conflicts(all, name, has_distribution),
-        ]
-        .concat()
-    };
-    let stored = old.map(invalid).unwrap_or_default();
-    invalid(new)
-        .iter()
-        .filter(|one| !stored.contains(one))
-        .for_each(|one| errors.invalid_annotation(one));
-    if let Err(one) = skep_balancing::port_ranges(new)
-        && old.is_none_or(|old| skep_balancing::port_ranges(old).as_ref() != Err(&one))
-    {
-        errors.invalid_annotation(&one);
-    }
-    let invalid = |service: &Service| skep_balancing::sleep::Settings::parse(service).err();
-    if let Some(one) = invalid(new).filter(|one| old.and_then(invalid).as_ref() != Some(one)) {
-        errors.invalid_annotation(&one);
+    let stored = old.map(skep_balancing::validate).unwrap_or_default();
+    for invalid in skep_balancing::validate(new) {
+        if !stored.contains(&invalid) {
+            errors.invalid_annotation(&invalid);
+        }
     }
 }
 
