@@ -56,9 +56,11 @@ impl Adjustments {
 
     /// Follows a change of the spec. Backends that become active begin their slow start.
     pub fn follow(&mut self, former: &ServiceSpec, spec: &ServiceSpec, now: Duration) {
+        // Most Services have nothing to follow, and skip building the two sets.
         if self.is_empty() && spec.options.slow_start_s == 0 {
             return;
         }
+
         let [before, after] = [former, spec].map(|spec| {
             spec.healthy()
                 .iter()
@@ -81,6 +83,7 @@ impl Adjustments {
                     .map(Backend::end),
             )
         });
+
         let [gone, new] = differences(&healthy);
         self.failed
             .retain(|(backend, _)| gone.binary_search(backend).is_err());
@@ -133,31 +136,30 @@ impl Adjustments {
     /// adjusted. Returns the edit of `written`, which is the last result for `edit.former`.
     pub fn apply_edit(&mut self, edit: &Edit, written: &Arc<ServiceSpec>, now: Duration) -> Edit {
         let former = self.advance(&edit.next, now);
+        // Nothing is or was adjusted, so the model's edit applies as it is.
         if self.is_empty() && Arc::ptr_eq(written, &edit.former) {
             return edit.clone();
         }
+
         let ends: BTreeSet<_> = edit
             .ends()
             .chain(former.ends())
             .chain(self.applied.ends())
             .collect();
-        let changed =
-            differences(
-                &match edit.former.tiers.as_deref().zip(edit.next.tiers.as_deref()) {
-                    Some((before, after)) => {
-                        Tiers::compare([(before, &former), (after, &self.applied)], ends)
-                    }
-                    None => [(&edit.former, &former), (&edit.next, &self.applied)].map(
-                        |(spec, overlay)| {
-                            BTreeSet::from_iter(
-                                overlay
-                                    .adjust(spec, ends.iter().filter_map(|end| spec.backend(*end))),
-                            )
-                        },
-                    ),
-                },
-            );
+        let versions = match (&edit.former.tiers, &edit.next.tiers) {
+            (Some(before), Some(after)) => {
+                Tiers::compare([(before, &former), (after, &self.applied)], ends)
+            }
+            _ => [(&edit.former, &former), (&edit.next, &self.applied)].map(|(spec, overlay)| {
+                let backends = ends.iter().filter_map(|end| spec.backend(*end));
+                BTreeSet::from_iter(overlay.adjust(spec, backends))
+            }),
+        };
+        let changed = differences(&versions);
+
         let adjusted = Edit::new(written, changed, edit.next.tiers.clone());
+        // The last adjustment has ended. With the model's own `Arc`, the next edit takes the
+        // shortcut above.
         if self.is_empty() {
             Edit {
                 next: Arc::clone(&edit.next),
@@ -173,6 +175,7 @@ impl Adjustments {
         let step = Duration::from_millis(
             u64::from(spec.options.slow_start_s) * 1_000 / u64::from(SLOW_START_STEPS),
         );
+        // `None` once the slow start is over, and if the Service has none.
         let steps = |since: &Duration| {
             let passed = now
                 .saturating_sub(*since)
@@ -182,6 +185,7 @@ impl Adjustments {
                 .ok()
                 .filter(|steps| *steps <= SLOW_START_STEPS)
         };
+
         self.starting.retain(|_, since| steps(since).is_some());
         self.due = self
             .starting
@@ -220,6 +224,7 @@ impl Overlay {
             .get(&backend.end())
             .copied()
             .unwrap_or(SLOW_START_STEPS);
+        // Rounds up, because a weight is at least 1.
         (u32::from(backend.weight) * steps).div_ceil(SLOW_START_STEPS) as u16
     }
 
@@ -229,6 +234,7 @@ impl Overlay {
         spec: &ServiceSpec,
         backends: impl Iterator<Item = &'a Backend>,
     ) -> Vec<Backend> {
+        // If most backends fail, the cause is more likely on this node, so half of them stay.
         let ejected: BTreeMap<_, _> = self
             .failed
             .iter()

@@ -31,6 +31,9 @@ impl Backups {
         if self.named.get(name) == backup.as_ref() {
             return Vec::new();
         }
+
+        // The user just beyond the limit moves up if this one leaves, and is displaced if this one
+        // joins.
         let mut changed = vec![name.clone()];
         if let Some(former) = self.named.remove(name)
             && let Some(mut users) = self.users.remove(&former)

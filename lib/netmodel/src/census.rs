@@ -121,6 +121,7 @@ impl Census {
         let id = NodeId::of(node.metadata.name.as_deref().unwrap_or_default());
         let former = self.nodes.remove(&id);
         self.nodes.extend(site.map(|site| (id, site)));
+        // A zone is forgotten with its last node.
         if let Some(zone) = former.and_then(|site| site.zone)
             && let Some(nodes @ 2..) = self.zones.remove(&zone)
         {

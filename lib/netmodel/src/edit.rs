@@ -46,6 +46,7 @@ impl Edit {
         let frontends = former.frontends.clone();
         let sources = former.sources.clone();
         let [removed, added] = changed;
+        // The port has endpoints, so an empty list means that its traffic policy allows none.
         let remote_only = backends.is_empty();
         let next = ServiceSpec {
             name,
@@ -90,6 +91,7 @@ pub(crate) fn splice<T: Copy + Ord>(mut rest: &[T], [removed, added]: &[Vec<T>; 
             .map(|item| (item, false))
             .chain(added.iter().map(|item| (item, true))),
     );
+    // For equal items, the removal sorts before the addition.
     steps.sort_unstable();
     let mut all = Vec::with_capacity((rest.len() + added.len()).saturating_sub(removed.len()));
     for (item, is_added) in steps {

@@ -11,7 +11,7 @@ use std::str::FromStr;
 
 use serde::Serialize;
 
-use crate::{NodeSpec, RemoteKind, RemoteSpec};
+use crate::{NodeSpec, RemoteKind, RemoteSpec, UnknownMode};
 
 /// The annotations with a node's [`PublicKey`] in each slot.
 pub const WIREGUARD_KEYS: [&str; 2] = [
@@ -103,8 +103,10 @@ pub fn plan_wireguard<'a>(
     {
         claimed.entry(&remote.name).or_default().push(remote);
     }
+
     let mut spec = WireGuardSpec::default();
     let mut taken: BTreeSet<&str> = own.iter().flatten().map(|own| own.key.as_str()).collect();
+
     let nodes = Vec::from_iter(nodes);
     let mut claims = BTreeMap::<IpAddr, usize>::new();
     let with_keys = nodes
@@ -113,6 +115,7 @@ pub fn plan_wireguard<'a>(
     with_keys
         .flat_map(|node| BTreeSet::from_iter(&node.addresses))
         .for_each(|it| *claims.entry(*it).or_default() += 1);
+
     // Whoever got an address that two nodes claim could read the other's traffic.
     for node in nodes
         .into_iter()
@@ -120,38 +123,49 @@ pub fn plan_wireguard<'a>(
     {
         let remotes = claimed.remove(node.name.as_str()).unwrap_or_default();
         let addresses: Vec<IpAddr> = remotes.iter().map(|remote| remote.prefix.addr()).collect();
-        let Some(end) = remotes
+        let Some(tunnel_endpoint) = remotes
             .first()
             .and_then(|it| it.node)
-            .filter(|end| addresses.contains(end))
+            .filter(|tunnel_endpoint| addresses.contains(tunnel_endpoint))
         else {
             continue;
         };
+
+        // A key identifies a peer, so a node that copies another's key does not get it.
         let keys: Vec<_> = newest_first(&node.keys)
             .filter(|(_, key)| taken.insert(key))
             .collect();
         let paths: Vec<(usize, usize, &str)> = newest_first(own)
             .flat_map(|(own, _)| keys.iter().map(move |&(other, key)| (own, other, key)))
             .collect();
+
         let working = paths
             .iter()
-            .find(|(own, other, key)| has_handshake(2 * own + other, key));
+            .find(|(own, other, key)| has_handshake(device(*own, *other), key));
         // Without any handshake, the other node is most likely to know the oldest keys.
-        let chosen = working.or_else(|| paths.last().filter(|_| is_committed(end)));
+        let chosen = working.or_else(|| paths.last().filter(|_| is_committed(tunnel_endpoint)));
         spec.routes
-            .extend(chosen.map(|(own, other, _)| (end, 2 * own + other)));
+            .extend(chosen.map(|(own, other, _)| (tunnel_endpoint, device(*own, *other))));
+
         for path @ &(own, other, key) in &paths {
-            let endpoint = SocketAddr::new(end, FIRST_PORT + (2 * other + own) as u16);
+            // The peer's device for this path has the two slots swapped.
+            let endpoint = SocketAddr::new(tunnel_endpoint, FIRST_PORT + device(other, own) as u16);
+            // Only the newest pair of keys is probed, until its handshake succeeds.
             let is_probed = Some(path) == paths.first() && Some(path) != working;
             let peer = WireGuardPeer {
                 endpoint,
                 addresses: addresses.clone(),
                 is_probed,
             };
-            spec.peers[2 * own + other].insert(key.to_owned(), peer);
+            spec.peers[device(own, other)].insert(key.to_owned(), peer);
         }
     }
     spec
+}
+
+/// The index of the device for a slot of this node and a slot of its peer.
+const fn device(own: usize, other: usize) -> usize {
+    2 * own + other
 }
 
 /// Slots and keys.
@@ -174,6 +188,7 @@ impl PublicKey {
         let [digits @ .., last, b'='] = <&[u8; 44]>::try_from(key.as_bytes()).ok()? else {
             return None;
         };
+        // The last digit has two unused bits, which must be zero.
         let is_valid = digits
             .iter()
             .all(|digit| digit.is_ascii_alphanumeric() || b"+/".contains(digit))
@@ -202,18 +217,13 @@ impl fmt::Display for Encryption {
 }
 
 impl FromStr for Encryption {
-    type Err = String;
+    type Err = UnknownMode;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, UnknownMode> {
         let found = [Self::None, Self::Permissive, Self::Required]
             .into_iter()
             .find(|mode| mode.to_string() == text);
-        found.ok_or_else(|| {
-            format!(
-                "{text:?} is not an encryption mode: expected none, wireguard or \
-                 wireguard-permissive"
-            )
-        })
+        found.ok_or_else(|| UnknownMode::Encryption(text.to_owned()))
     }
 }
 
@@ -262,7 +272,7 @@ mod tests {
         assert_eq!(used(plan(&nodes, &[0, 2], true)), (Some(2), false));
         assert_eq!(used(plan(&mirrored, &[0, 1], true)), (Some(1), false));
         assert_eq!(used(plan(&nodes, &[], false)), (None, true));
-        // Each end sends to the port of the other's device.
+        // Each tunnel_endpoint sends to the port of the other's device.
         assert_eq!(
             plan(&nodes, &[], true).peers[2]["b"].endpoint,
             "192.0.2.2:51872".parse().unwrap()
@@ -303,13 +313,17 @@ mod tests {
 
     #[test]
     fn only_canonical_keys_are_valid() {
-        let text = |end: &str| format!("{}{end}", "a+/0".repeat(10));
+        let text = |tunnel_endpoint: &str| format!("{}{tunnel_endpoint}", "a+/0".repeat(10));
         assert_eq!(
             PublicKey::parse(&text("abc=,7")).unwrap().to_string(),
             text("abc=,7")
         );
-        for end in ["abd=,7", "abc=", "abc=,x", "abcc,7", "a-c=,7", "ac=,7"] {
-            assert_eq!(PublicKey::parse(&text(end)), None, "{end}");
+        for tunnel_endpoint in ["abd=,7", "abc=", "abc=,x", "abcc,7", "a-c=,7", "ac=,7"] {
+            assert_eq!(
+                PublicKey::parse(&text(tunnel_endpoint)),
+                None,
+                "{tunnel_endpoint}"
+            );
         }
     }
 }

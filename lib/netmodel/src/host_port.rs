@@ -85,6 +85,8 @@ pub(crate) fn specs_of(
             unusable("hostIP", &ip.to_string());
             continue;
         }
+
+        // A host port without an address is served at all addresses of the node.
         let here: Vec<IpAddr> = port.host_ip.map_or_else(|| node.to_vec(), |ip| vec![ip]);
         for &address in &current.pod {
             let mut frontends: Vec<Frontend> = here
@@ -98,9 +100,11 @@ pub(crate) fn specs_of(
                 .collect();
             frontends.sort_unstable();
             frontends.dedup();
+            // The node has no such address in this family of the pod.
             if frontends.is_empty() {
                 continue;
             }
+
             let name = name_of(pod, port, protocol, address.is_ipv6());
             let backends = vec![Backend::active(address, port.container_port)];
             let spec = ServiceSpec {

@@ -31,6 +31,7 @@ mod encryption;
 mod host_port;
 mod identity;
 mod maglev;
+mod mode;
 mod model;
 mod name;
 mod node;
@@ -63,6 +64,7 @@ pub use encryption::{
 pub use host_port::{HostPort, HostPorts};
 pub use identity::{ANY_POD, ANYONE, NODE};
 pub use maglev::{maglev_size, maglev_table, round_robin_size};
+pub use mode::UnknownMode;
 pub use model::{Change, Model, Outcome};
 pub use name::{ObjectName, PortName};
 pub use node::{NodeSpec, Nodes};

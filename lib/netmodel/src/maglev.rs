@@ -60,24 +60,26 @@ fn fill(backends: &[SocketAddr], weights: &[u16], size: u32, mut probes: usize) 
     if !SIZES.contains(&size) {
         return Vec::new();
     }
+
     let mut table = vec![FREE; size as usize];
     let mut orders: Vec<Order> = backends
         .iter()
         .map(|backend| Order::of(*backend, size))
         .collect();
     let mut in_order = Order { slot: 0, stride: 1 };
-    for place in weighted_round_robin(weights).take(table.len()) {
+    for index in weighted_round_robin(weights).take(table.len()) {
+        // The budget is spent, so the remaining slots are filled in linear time.
         let order = if probes == 0 {
             &mut in_order
         } else {
-            &mut orders[usize::from(place)]
+            &mut orders[usize::from(index)]
         };
         let mut slot = order.next(size);
         while table[slot] != FREE {
             probes = probes.saturating_sub(1);
             slot = order.next(size);
         }
-        table[slot] = place;
+        table[slot] = index;
     }
     table
 }
@@ -104,9 +106,11 @@ impl Order {
                 .iter()
                 .fold(0_u64, |word, byte| word << 8 | u64::from(*byte))
         };
+
         let size = u64::from(size);
         Self {
             slot: (word(0) % size) as u32,
+            // From 1 to `size - 1`, so it is coprime with the prime size.
             stride: (word(8) % (size - 1)) as u32 + 1,
         }
     }
@@ -145,8 +149,8 @@ mod tests {
 
     fn shares(table: &[u16], count: usize) -> Vec<usize> {
         let mut shares = vec![0; count];
-        for place in table {
-            shares[usize::from(*place)] += 1;
+        for index in table {
+            shares[usize::from(*index)] += 1;
         }
         shares
     }
@@ -233,8 +237,8 @@ mod tests {
     #[test]
     fn the_table_is_the_same_everywhere() {
         let table = maglev_table(&backends(5));
-        let sum = table.iter().fold(0_u32, |sum, place| {
-            sum.wrapping_mul(31).wrapping_add(u32::from(*place))
+        let sum = table.iter().fold(0_u32, |sum, index| {
+            sum.wrapping_mul(31).wrapping_add(u32::from(*index))
         });
         assert_eq!((table.len(), sum), (509, SUM_OF_FIVE));
     }

@@ -92,6 +92,7 @@ fn decode_node(node: &Node, problems: &mut Vec<Problem>) -> Option<NodeSpec> {
         ));
         return None;
     }
+
     let mut addresses = Vec::new();
     let listed = node
         .status
@@ -100,6 +101,7 @@ fn decode_node(node: &Node, problems: &mut Vec<Problem>) -> Option<NodeSpec> {
         .enumerate();
     for (index, one) in listed.filter(|(_, one)| one.type_ == INTERNAL) {
         match one.address.parse::<IpAddr>() {
+            // The order is kept, because the first address is preferred.
             Ok(address) if !addresses.contains(&address) => addresses.push(address),
             Ok(_) => {}
             Err(_) => {
@@ -112,6 +114,8 @@ fn decode_node(node: &Node, problems: &mut Vec<Problem>) -> Option<NodeSpec> {
             }
         }
     }
+
+    // `podCIDR` is the older field, and only a fallback.
     let spec = node.spec.as_ref();
     let listed = spec
         .and_then(|spec| spec.pod_cidrs.as_deref())
@@ -131,6 +135,7 @@ fn decode_node(node: &Node, problems: &mut Vec<Problem>) -> Option<NodeSpec> {
             )),
         }
     }
+
     let annotation = |key: &str| node.metadata.annotations.as_ref()?.get(key);
     let keys = WIREGUARD_KEYS.map(|slot| {
         let text = annotation(slot)?;
@@ -145,6 +150,7 @@ fn decode_node(node: &Node, problems: &mut Vec<Problem>) -> Option<NodeSpec> {
         }));
         key
     });
+
     let ranges = annotation(WIREGUARD_POD_RANGES)
         .into_iter()
         .flat_map(|text| text.split(','));

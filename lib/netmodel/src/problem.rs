@@ -68,6 +68,7 @@ impl Problem {
         field: &str,
         cause: Cause,
     ) -> Self {
+        // The stream carries a NodeNetworkPolicy as a ClusterNetworkPolicy with a prefixed name.
         let (kind, object) = match object.name.strip_prefix(NODE_POLICY_PREFIX) {
             Some(name) => ("NodeNetworkPolicy", ObjectName::new("", name)),
             None => (kind, object.clone()),

@@ -57,14 +57,17 @@ impl Quota {
     /// admitted or displaced.
     pub fn set(&mut self, name: &ObjectName, size: u64) -> BTreeSet<Arc<ObjectName>> {
         let former = self.size(name);
+        // Sums are enough until a limit is exceeded, which most clusters never do.
         if former == size || (!self.is_ordered && self.set_within_limits(name, former, size)) {
             return BTreeSet::new();
         }
+
         self.ensure_ordered();
         let namespace = self
             .namespaces
             .entry(name.namespace.clone())
             .or_insert_with(|| Level::new(self.namespace_max));
+
         if let Some((name, former)) = self.sizes.remove_entry(name) {
             let claim = (former, name);
             namespace.remove(&claim);
@@ -77,6 +80,8 @@ impl Quota {
                 self.total.insert((size, name));
             }
         }
+
+        // Only what a namespace admits competes for the total.
         let mut moved = namespace.balance();
         for claim in &moved {
             if namespace.admitted.contains(claim) {
@@ -88,6 +93,7 @@ impl Quota {
         if namespace.admitted.is_empty() && namespace.refused.is_empty() {
             self.namespaces.remove(&name.namespace);
         }
+
         moved.extend(self.total.balance());
         moved
             .into_iter()
@@ -133,15 +139,17 @@ impl Quota {
         if own > u128::from(namespace.limit) || all > u128::from(self.total.limit) {
             return false;
         }
-        (namespace.used, self.total.used) = (own, all);
+
+        namespace.used = own;
+        self.total.used = all;
         if own == 0 {
             self.namespaces.remove(&name.namespace);
         }
-        let _former = if size > 0 {
-            self.sizes.insert(Arc::new(name.clone()), size)
+        if size > 0 {
+            self.sizes.insert(Arc::new(name.clone()), size);
         } else {
-            self.sizes.remove(name)
-        };
+            self.sizes.remove(name);
+        }
         true
     }
 
@@ -149,6 +157,8 @@ impl Quota {
         if std::mem::replace(&mut self.is_ordered, true) {
             return;
         }
+
+        // No limit has been exceeded so far, so every object is admitted.
         self.total.admitted = self
             .sizes
             .iter()
@@ -174,6 +184,7 @@ impl Level {
 
     /// Returns whether the claim is admitted until the next [`Level::balance`].
     fn insert(&mut self, claim: Claim) -> bool {
+        // The admitted claims must stay a prefix of the order.
         if self.refused.first().is_some_and(|first| *first < claim) {
             self.refused.insert(claim);
             return false;
@@ -189,7 +200,7 @@ impl Level {
         self.refused.remove(claim);
     }
 
-    /// Moves the boundary to where the claims fit. Returns those that changed sides.
+    /// Moves the boundary to where the claims fit. Returns the claims that changed sides.
     fn balance(&mut self) -> Vec<Claim> {
         let limit = u128::from(self.limit);
         let mut moved = Vec::new();

@@ -16,12 +16,13 @@ pub fn weighted_round_robin(weights: &[u16]) -> impl Iterator<Item = u16> {
         let mut first = due.peek_mut()?;
         let Reverse((_, index, taken)) = *first;
         let weight = u64::from(*weights.get(usize::from(index))?).max(1);
+        // The deadline is a fixed-point number, so all nodes compute the same order.
         *first = Reverse((((taken + 1) << 32) / weight, index, taken + 1));
         Some(index)
     })
 }
 
-/// The number of [`weighted_round_robin`] after which they repeat.
+/// The number of turns after which [`weighted_round_robin`] repeats.
 pub(crate) fn cycle(weights: impl Iterator<Item = u16> + Clone) -> u64 {
     weights.clone().map(u64::from).sum::<u64>() / u64::from(weights.fold(0, gcd).max(1))
 }

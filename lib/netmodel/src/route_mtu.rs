@@ -19,7 +19,7 @@ pub struct NextHop {
     pub ifindex: u32,
     /// The route's metric.
     pub metric: u32,
-    /// The gateway; `None` if the destination is a neighbour.
+    /// The gateway; `None` if the destination is a neighbor.
     pub gateway: Option<Ipv6Addr>,
 }
 
@@ -39,6 +39,7 @@ pub struct RouteMtu {
 #[must_use]
 pub fn plan_route_mtus<Table: Ord>(routes: &[(Table, RouteMtu)]) -> Vec<RouteMtu> {
     let mut by_hop: BTreeMap<NextHop, BTreeMap<Ipv6Net, Vec<_>>> = BTreeMap::new();
+    // A next hop needs entries only if one of its routes has an MTU.
     by_hop.extend(
         routes
             .iter()
@@ -53,6 +54,7 @@ pub fn plan_route_mtus<Table: Ord>(routes: &[(Table, RouteMtu)]) -> Vec<RouteMtu
                 .push((table, route.mtu));
         }
     }
+
     let mut planned = Vec::new();
     for (&hop, prefixes) in &by_hop {
         for &prefix in prefixes.keys() {
@@ -62,9 +64,12 @@ pub fn plan_route_mtus<Table: Ord>(routes: &[(Table, RouteMtu)]) -> Vec<RouteMtu
                 .filter_map(|net| prefixes.get(&net))
                 .flatten()
             {
+                // Supernets come from the longest to the shortest, so a table's first route is its
+                // match.
                 longest.entry(table).or_insert(mtu);
                 is_relevant |= mtu.is_some();
             }
+            // A route without an MTU is kept if it overrides a shorter one that has one.
             if is_relevant {
                 let mtu = longest
                     .into_values()

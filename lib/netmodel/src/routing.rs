@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::Serialize;
 
-use crate::NodeSpec;
+use crate::{NodeSpec, UnknownMode};
 
 /// How packets get to other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -43,7 +43,7 @@ pub struct RouteSpec {
 /// Next hop of a route to pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub enum Hop {
-    /// A node, which must be a neighbour or have a route.
+    /// A node, which must be a neighbor or have a route.
     Via(IpAddr),
     /// The tunnel to a node.
     Tunnel(IpAddr),
@@ -99,38 +99,44 @@ pub fn plan_mixed_routing<'a>(
     // The node itself comes first, so that no other node can claim its prefixes.
     let mut nodes: Vec<&NodeSpec> = nodes.into_iter().collect();
     nodes.sort_by_key(|node| (node.name != own, node.name.as_str()));
+    // Tunnel endpoints are in the family of this node's first address, where possible.
     let family = nodes
         .first()
         .filter(|node| node.name == own)
         .and_then(|node| node.addresses.first())
         .map(IpAddr::is_ipv4);
+
     let mut draft = Draft::default();
     for node in nodes {
         let is_own = node.name == own;
-        let Some(end) = preferred(&node.addresses, family) else {
+        let Some(endpoint) = preferred(&node.addresses, family) else {
             draft.problems.push(format!(
                 "node {} has no address to route its pods through",
                 node.name
             ));
             continue;
         };
-        let tunnel = !is_own && is_tunneled(end);
+
+        let tunnel = !is_own && is_tunneled(endpoint);
         for &address in &node.addresses {
             draft.claim(
                 RemoteKind::Node,
                 address.into(),
                 node,
-                if tunnel { end } else { address },
+                if tunnel { endpoint } else { address },
                 tunnel,
             );
         }
+
         for &prefix in &node.pod_cidrs {
-            if !draft.claim(RemoteKind::Pods, prefix, node, end, tunnel) {
+            if !draft.claim(RemoteKind::Pods, prefix, node, endpoint, tunnel) {
                 continue;
             }
             let hop = match (is_own, tunnel) {
+                // An unused address of the node's own pods must not follow the default route.
                 (true, _) => Hop::Unreachable,
-                (false, true) => Hop::Tunnel(end),
+                (false, true) => Hop::Tunnel(endpoint),
+                // Without a tunnel, the next hop must be in the prefix's family.
                 (false, false) => match preferred(&node.addresses, Some(prefix_is_v4(&prefix))) {
                     Some(via) if via.is_ipv4() == prefix_is_v4(&prefix) => Hop::Via(via),
                     _ => {
@@ -145,6 +151,8 @@ pub fn plan_mixed_routing<'a>(
             draft.routes.insert(prefix, hop);
         }
     }
+
+    // A listed prefix never replaces one of a node.
     for &prefix in listed {
         let spec = RemoteSpec {
             prefix: prefix.trunc(),
@@ -180,7 +188,7 @@ impl Draft {
         kind: RemoteKind,
         prefix: IpNet,
         node: &NodeSpec,
-        end: IpAddr,
+        endpoint: IpAddr,
         tunnel: bool,
     ) -> bool {
         if let Some(current) = self.remotes.get(&prefix) {
@@ -196,7 +204,7 @@ impl Draft {
             RemoteSpec {
                 prefix,
                 kind,
-                node: Some(end),
+                node: Some(endpoint),
                 name,
                 tunnel,
             },
@@ -227,15 +235,13 @@ impl fmt::Display for RoutingMode {
 }
 
 impl std::str::FromStr for RoutingMode {
-    type Err = String;
+    type Err = UnknownMode;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, UnknownMode> {
         match text {
             "native" => Ok(Self::Native),
             "vxlan" => Ok(Self::Vxlan),
-            other => Err(format!(
-                "{other:?} is not a routing mode: expected native or vxlan"
-            )),
+            _ => Err(UnknownMode::Routing(text.to_owned())),
         }
     }
 }
@@ -251,6 +257,4 @@ impl fmt::Display for Hop {
 }
 
 #[cfg(test)]
-#[path = "routing/tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -141,13 +141,18 @@ impl ServiceSpec {
             .filter(|backend| backend.state != BackendState::Terminating)
             .count();
         let size = match table_size(algorithm, listed) {
+            // There is no choice to make.
             _ if count < 2 => 0,
             size if algorithm.is_hashed() => size,
+            // One cycle already gives exact shares.
             size => cycle.min(size.into()) as u32,
         };
-        let by_all = cycle != count as u64 || algorithm == Algorithm::SourceHash;
+
+        // With equal weights, only hashed choices need a table. Maglev hashes only clients outside
+        // the cluster.
+        let is_for_all = cycle != count as u64 || algorithm == Algorithm::SourceHash;
         let uses = move |frontend: &Frontend| {
-            by_all || (algorithm == Algorithm::Maglev && frontend.is_for_outside())
+            is_for_all || (algorithm == Algorithm::Maglev && frontend.is_for_outside())
         };
         self.frontends
             .iter()

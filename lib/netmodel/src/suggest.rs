@@ -56,13 +56,14 @@ enum Peer {
 type Allowed = BTreeMap<(String, u16), BTreeSet<Peer>>;
 
 /// A policy that isolates all pods of a namespace, and one for each workload that allows its
-/// connections. A workload is the pods with the same lasting labels.
+/// connections. A workload is the pods with the same stable labels.
 pub fn suggest_policies<'a>(
     namespace: &str,
     connections: impl IntoIterator<Item = (Party<'a>, Party<'a>, Target<'a>)>,
 ) -> Vec<NetworkPolicy> {
     let mut workloads = BTreeMap::<Labels, [Allowed; 2]>::new();
     for (from, to, target) in connections {
+        // A connection needs ingress at its destination (0), and egress at its source (1).
         for (direction, (own, other)) in [(to, from), (from, to)].into_iter().enumerate() {
             let Some(pod) = own
                 .pod
@@ -70,13 +71,14 @@ pub fn suggest_policies<'a>(
             else {
                 continue;
             };
-            let allowed = &mut workloads.entry(lasting_labels(pod)).or_default()[direction];
+            let allowed = &mut workloads.entry(stable_labels(pod)).or_default()[direction];
             allowed
                 .entry((target.protocol.to_owned(), target.port))
                 .or_default()
                 .insert(peer(other));
         }
     }
+
     let policy = |name: String, labels: Labels, [ingress, egress]: [Allowed; 2]| {
         let ingress =
             rules(namespace, ingress).map(|(from, ports)| NetworkPolicyIngressRule { from, ports });
@@ -98,6 +100,7 @@ pub fn suggest_policies<'a>(
             spec: Some(spec),
         }
     };
+
     let mut names = BTreeSet::new();
     let allowing = workloads
         .into_iter()
@@ -112,18 +115,19 @@ pub fn suggest_policies<'a>(
         .collect()
 }
 
-fn lasting_labels(pod: &Pod) -> Labels {
+fn stable_labels(pod: &Pod) -> Labels {
     let keeping = |keeps: &dyn Fn(&str) -> bool| {
         let all = pod.metadata.labels.iter().flatten();
         all.filter(|(key, _)| keeps(key))
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect::<Labels>()
     };
-    let lasting = keeping(&|key| !VOLATILE_LABELS.contains(&key) && !RELEASE_LABELS.contains(&key));
-    if lasting.is_empty() {
+    let stable = keeping(&|key| !VOLATILE_LABELS.contains(&key) && !RELEASE_LABELS.contains(&key));
+    // An empty selector would match all pods of the namespace.
+    if stable.is_empty() {
         keeping(&|key| key == JOB_NAME || RELEASE_LABELS.contains(&key))
     } else {
-        lasting
+        stable
     }
 }
 
@@ -132,7 +136,7 @@ fn peer(party: Party<'_>) -> Peer {
         .pod
         .map_or(Peer::Block(party.address.into()), |pod| Peer::Pods {
             namespace: pod.metadata.namespace.clone().unwrap_or_default(),
-            labels: lasting_labels(pod),
+            labels: stable_labels(pod),
         })
 }
 
@@ -152,6 +156,7 @@ fn rules(
             .into_iter()
             .for_each(|peer| by_peer.entry(peer).or_default().push(port.clone()));
     }
+
     let mut by_ports = BTreeMap::<Vec<(String, u16)>, Vec<NetworkPolicyPeer>>::new();
     for (peer, ports) in by_peer {
         by_ports.entry(ports).or_default().push(match peer {
@@ -173,6 +178,7 @@ fn rules(
             },
         });
     }
+
     let port = |(protocol, number): (String, u16)| NetworkPolicyPort {
         protocol: Some(protocol),
         port: Some(IntOrString::Int(number.into())),
@@ -183,6 +189,7 @@ fn rules(
         .map(move |(ports, peers)| (Some(peers), Some(ports.into_iter().map(port).collect())))
 }
 
+/// Replaces the addresses of a family with its whole range if there are too many.
 fn widen(mut peers: BTreeSet<Peer>) -> BTreeSet<Peer> {
     for any in
         [IpAddr::from([0; 4]), IpAddr::from([0; 16])].map(|address| IpNet::new_assert(address, 0))

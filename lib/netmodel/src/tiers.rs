@@ -113,20 +113,15 @@ impl BackendTier {
     /// The fraction of new connections that each tier of a list gets. Empty if it has no tiers.
     pub fn shares(backends: impl IntoIterator<Item = Backend>) -> Vec<(Self, f64)> {
         let mut weights = BTreeMap::<Self, u64>::new();
-        for Backend {
-            tier,
-            state,
-            weight,
-            ..
-        } in backends
-        {
-            let Some(tier) = tier else { break };
-            *weights.entry(tier).or_default() += if state == BackendState::Active {
-                u64::from(weight)
-            } else {
-                0
-            };
+        for backend in backends {
+            // A list has tiers for all of its backends, or for none.
+            let Some(tier) = backend.tier else { break };
+            let sum = weights.entry(tier).or_default();
+            if backend.state == BackendState::Active {
+                *sum += u64::from(backend.weight);
+            }
         }
+
         let total = weights.values().sum::<u64>().max(1) as f64;
         weights
             .into_iter()
@@ -157,6 +152,7 @@ impl Tiers {
             nodes,
             prefer,
         };
+
         tiers.by_node = tiers.node_keys(&tiers.members);
         tiers.by_node.sort_unstable();
         tiers.classes = tiers.recount([
@@ -178,6 +174,7 @@ impl Tiers {
             classes: BTreeMap::new(),
             ..*self
         };
+
         let affected = Self::affected(
             [self, &next],
             changed
@@ -247,6 +244,8 @@ impl Tiers {
                     .filter_map(|end| tiers.home(tiers.member(*end)?)),
             );
         }
+
+        // A member's class has the capacity of its whole node, so its neighbors there change too.
         for node in nodes {
             for Self { by_node, .. } in versions {
                 let rest = &by_node[by_node.partition_point(|it| it.0 < node)..];
@@ -274,6 +273,7 @@ impl Tiers {
             *totals.entry((member.node, member.rank)).or_default() +=
                 capacity(member).map_or(0, u64::from);
         }
+
         let class = |it: &Member| {
             let node = totals
                 .get(&(it.node, it.rank))
@@ -291,13 +291,13 @@ impl Tiers {
     /// The sizes of the classes after some members have left, and others have joined.
     fn recount(&self, [left, joined]: [Vec<Option<Class>>; 2]) -> BTreeMap<Class, usize> {
         let mut classes = self.classes.clone();
-        joined
-            .into_iter()
-            .flatten()
-            .for_each(|class| *classes.entry(class).or_default() += 1);
-        left.into_iter()
-            .flatten()
-            .for_each(|class| *classes.entry(class).or_default() -= 1);
+        // Add first, so that no count falls below zero.
+        for class in joined.into_iter().flatten() {
+            *classes.entry(class).or_default() += 1;
+        }
+        for class in left.into_iter().flatten() {
+            *classes.entry(class).or_default() -= 1;
+        }
         classes.retain(|_, count| *count > 0);
         classes
     }
@@ -311,12 +311,15 @@ impl Tiers {
             ejected,
             weights: BTreeMap::new(),
         };
+
+        // Only adjusted members move to other classes, so the others are not visited.
         let [adjusted] = Self::affected([self], overlay.ends().collect());
         let mut classes = self.recount([
             self.classify(&adjusted, |it| Some(it.weight)),
             view.classify(&adjusted),
         ]);
         classes.retain(|class, _| Some(class.rank) == serving);
+
         // A failed backend that stays in use could otherwise get all connections.
         view.weights = match self.prefer.is_some() && view.ejected.len() == overlay.failed.len() {
             true => self.weigh(&classes),
@@ -336,9 +339,10 @@ impl Tiers {
     ) -> (Option<Rank>, BTreeMap<SocketAddr, Ejection>) {
         let mut ejected: BTreeMap<_, _> = failed.iter().copied().collect();
         let mut ready = BTreeMap::<Rank, usize>::new();
-        self.classes
-            .iter()
-            .for_each(|(class, count)| *ready.entry(class.rank).or_default() += *count);
+        for (class, count) in &self.classes {
+            *ready.entry(class.rank).or_default() += *count;
+        }
+
         let failed = Vec::from_iter(
             failed
                 .iter()
@@ -351,11 +355,14 @@ impl Tiers {
                 .get(rank)
                 .is_some_and(|count| *count > failed_in(*rank).count())
         };
+
+        // If every backend has failed, the first rank keeps serving.
         let serving = ready
             .keys()
             .copied()
             .find(is_healthy)
             .or_else(|| ready.keys().next().copied());
+
         if let Some(rank) =
             serving.filter(|rank| *rank == Rank::Backup || !is_healthy(&Rank::Backup))
         {
@@ -373,12 +380,15 @@ impl Tiers {
             .iter()
             .map(|(class, count)| f64::from(class.capacity) * *count as f64)
             .sum();
+        // Capacities are scaled so that they add up to the demand of all nodes.
         let unit = f64::from(self.nodes) / total;
+
         let mut loads = Vec::new();
         let mut served = BTreeMap::<Option<Area>, f64>::new();
         for (&class, &count) in classes {
             let capacity = f64::from(class.capacity) * unit;
             let count = count as f64;
+            // A node's demand of 1 is divided among its backends, up to their capacity.
             let taken = class.node.map_or(0.0, |(_, on_node)| {
                 capacity / (on_node as f64 * unit).max(1.0)
             });
@@ -395,22 +405,26 @@ impl Tiers {
                 share,
             });
         }
+
         self.fill_zones(&mut loads, &served);
+
+        // The remaining demand is divided by spare capacity.
         let left = unassigned(&loads);
         let spare = loads
             .iter()
             .map(|load| load.spare * load.count)
             .sum::<f64>()
             .max(NEGLIGIBLE);
-        loads
-            .iter_mut()
-            .for_each(|load| load.share += left * load.spare / spare);
+        for load in &mut loads {
+            load.share += left * load.spare / spare;
+        }
 
         let largest = loads
             .iter()
             .map(|load| load.share)
             .fold(NEGLIGIBLE, f64::max);
         let backends = classes.values().sum::<usize>() as f64;
+        // Weights are large enough that rounding matters little, and small enough for 16 bits.
         let scale = total
             .max(backends * f64::from(WEIGHT_DEFAULT))
             .min(f64::from(u16::MAX) / largest);
@@ -425,13 +439,16 @@ impl Tiers {
     fn fill_zones(&self, loads: &mut [Load], served: &BTreeMap<Option<Area>, f64>) {
         let left = unassigned(loads);
         let mut spare = BTreeMap::<Option<Area>, f64>::new();
-        loads
-            .iter()
-            .for_each(|load| *spare.entry(load.class.zone).or_default() += load.spare * load.count);
+        for load in &*loads {
+            *spare.entry(load.class.zone).or_default() += load.spare * load.count;
+        }
+
         for load in loads {
             let key @ Some(zone) = load.class.zone else {
                 continue;
             };
+            // Every zone takes from its backends' capacity, but only this node's zone adds to its
+            // shares.
             let demand = (f64::from(zone.nodes) - served[&key]).max(NEGLIGIBLE);
             let taken = load.spare * demand / spare[&key].max(demand);
             load.spare -= taken;
@@ -462,6 +479,7 @@ impl View<'_> {
                     state: BackendState::Ejected(*reason),
                     ..backend
                 },
+                // Its rank does not serve, or nearer backends have room for all connections.
                 (None, None | Some(0)) => Backend {
                     state: BackendState::Standby,
                     ..backend

@@ -76,19 +76,24 @@ pub(crate) struct Hints {
     active: usize,
     /// The active ones on other nodes.
     remote: usize,
+    /// The active ones without a hint, for nodes and for zones.
     missing: [usize; 2],
+    /// The active ones whose hint names this node, and this zone.
     matching: [usize; 2],
 }
 
 impl Hints {
     pub(crate) fn of(candidates: impl Iterator<Item = (Backend, Locality)>) -> Self {
         let mut all = Self::default();
-        for (backend, place) in candidates {
+        for (backend, locality) in candidates {
             all.backends += 1;
             if backend.state == BackendState::Active {
                 all.active += 1;
-                all.remote += usize::from(!place.local);
-                for (level, hint) in [place.node_hint, place.zone_hint].into_iter().enumerate() {
+                all.remote += usize::from(!locality.local);
+                for (level, hint) in [locality.node_hint, locality.zone_hint]
+                    .into_iter()
+                    .enumerate()
+                {
                     all.missing[level] += usize::from(hint.is_none());
                     all.matching[level] += usize::from(hint == Some(true));
                 }
@@ -125,11 +130,16 @@ impl Hints {
             .collect()
     }
 
-    pub(crate) fn selects(&self, policy: Policy, (backend, place): &(Backend, Locality)) -> bool {
+    pub(crate) fn selects(
+        &self,
+        policy: Policy,
+        (backend, locality): &(Backend, Locality),
+    ) -> bool {
         match (policy, self.level()) {
-            (Policy::Local, _) => place.local,
+            (Policy::Local, _) => locality.local,
+            // Hints do not restrict terminating backends, which are the last resort.
             (_, Some(level)) if backend.state == BackendState::Active => {
-                [place.node_hint, place.zone_hint][level] == Some(true)
+                [locality.node_hint, locality.zone_hint][level] == Some(true)
             }
             _ => true,
         }

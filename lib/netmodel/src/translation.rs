@@ -6,6 +6,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::UnknownMode;
+
 /// Annotations that the sidecar injectors of Istio and Linkerd add to a pod.
 const SIDECAR_ANNOTATIONS: [&str; 2] = ["sidecar.istio.io/status", "linkerd.io/proxy-version"];
 /// Prefixes of the usual runtime handlers of Kata Containers and gVisor.
@@ -35,6 +37,7 @@ impl ServiceTranslation {
         let chosen = annotations
             .get(Self::ANNOTATION)
             .and_then(|value| value.parse().ok());
+        // A sidecar intercepts connections in the pod, and must see the Service's address.
         chosen.or(has_sidecar.then_some(Self::Packet))
     }
 
@@ -58,15 +61,13 @@ impl fmt::Display for ServiceTranslation {
 }
 
 impl FromStr for ServiceTranslation {
-    type Err = String;
+    type Err = UnknownMode;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, UnknownMode> {
         match text {
             "socket" => Ok(Self::Socket),
             "packet" => Ok(Self::Packet),
-            _ => Err(format!(
-                "invalid service translation {text:?}: expected socket or packet"
-            )),
+            _ => Err(UnknownMode::Translation(text.to_owned())),
         }
     }
 }

@@ -20,6 +20,7 @@ pub fn workload(pod: &str) -> String {
         return pod.to_owned();
     }
     match rest.rsplit_once('-') {
+        // A Deployment's ReplicaSets end with the hash of their template.
         Some((name, hash)) if is_generated(hash, 6..=10) => name.to_owned(),
         // A CronJob's Jobs end with their time in minutes.
         Some((name, time)) if time.len() == 8 && is_number(time) => name.to_owned(),

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::{Change, Model, Outcome, is_split};
+use super::specs::is_split;
+use super::{Change, Model, Outcome};
 use crate::adjust::Overlay;
 use crate::candidates::{Candidates, SliceKey};
 use crate::edit::{EDITED_BACKENDS_MIN, Edit, differences};
@@ -50,6 +51,7 @@ impl Model {
                 } else {
                     &mut summary.backup
                 };
+                // After several deferred changes, the specs still reflect the oldest version.
                 changed.entry(key.clone()).or_insert_with(|| former.clone());
             }
         }
@@ -57,11 +59,7 @@ impl Model {
 
     /// The summary of a Service that has just been computed, if its specs can be edited.
     pub(super) fn summarize(&self, service: &ObjectName) -> Option<Summary> {
-        let own = self
-            .slices
-            .get(service)
-            .map(Vec::as_slice)
-            .unwrap_or_default();
+        let own = self.slices_of(service);
         let backup = self.tier_context(service).backup;
         let slices = own.iter().chain(backup);
         let len: usize = slices.clone().map(|slice| slice.addresses().len()).sum();
@@ -69,12 +67,15 @@ impl Model {
         if len < EDITED_BACKENDS_MIN || len as u64 > self.quota.size(service) {
             return None;
         }
+
+        // A Maglev table depends on all backends.
         let ports = &self.services.get(service)?.ports;
         if !self.specs.contains_key(service)
             || ports.iter().any(|port| port.options.algorithm.is_hashed())
         {
             return None;
         }
+
         let hints = ports.iter().map(|port| {
             let backups: usize = backup.iter().map(|slice| slice.backends_len(port)).sum();
             (
@@ -82,6 +83,8 @@ impl Model {
                 backups,
             )
         });
+
+        // For an address in two slices, removing one would need the state of the other.
         let mut addresses = HashSet::with_capacity(len);
         let is_distinct = slices
             .flat_map(Candidates::addresses)
@@ -102,8 +105,10 @@ impl Model {
         for (at, edit) in edits {
             specs[at] = Arc::clone(&edit.next);
             outcome.changes.push(Change::Set(Arc::clone(&edit.next)));
+            // A short list is written whole.
             outcome.edits.extend(edit.is_long().then_some(edit));
         }
+
         if let Some(check) = self.health.get_mut(service).filter(|_| local != 0) {
             check.local = check.local.saturating_add_signed(local);
             outcome.health.push((service.clone(), Some(*check)));
@@ -120,24 +125,17 @@ impl Model {
     ) -> Option<(BTreeMap<usize, Edit>, isize)> {
         let decoded = self.services.get(service)?;
         let specs = self.specs.get(service)?;
-        let around = self.tier_context(service);
+        let context = self.tier_context(service);
         let changed = [&mut summary.own, &mut summary.backup].map(std::mem::take);
-        let own = versions(
-            &changed[0],
-            self.slices
-                .get(service)
-                .map(Vec::as_slice)
-                .unwrap_or_default(),
-        );
-        let backup = versions(&changed[1], around.backup);
+        let own = versions(&changed[0], self.slices_of(service));
+        let backup = versions(&changed[1], context.backup);
+
         let is_refused = self.oversized.contains(service) || self.quota.refusal(service).is_some();
-        if is_refused
-            || !summary.replace_addresses(
-                &[0, 1].map(|at: usize| [&own[at][..], &backup[at][..]].concat()),
-            )
-        {
+        let both = [0, 1].map(|version: usize| [&own[version][..], &backup[version][..]].concat());
+        if is_refused || !summary.replace_addresses(&both) {
             return None;
         }
+
         let mut edits = BTreeMap::new();
         let mut local = [BTreeSet::new(), BTreeSet::new()];
         for (port, (hints, backups)) in decoded.ports.iter().zip(&mut summary.hints) {
@@ -145,19 +143,20 @@ impl Model {
             let backup = candidates(&backup, port);
             let before = (*hints, *backups);
             *backups = *backups + backup[1].len() - backup[0].len();
+            // Other hints would select differently among the unchanged backends too.
             if !hints.replace(own.each_ref().map(|all| Hints::of(all.iter().copied()))) {
                 return None;
             }
-            for (local, all) in
-                local
-                    .iter_mut()
-                    .zip(if hints.has_active() { &own } else { &backup })
-            {
-                let here = all
-                    .iter()
-                    .filter(|(one, place)| one.state == BackendState::Active && place.is_local());
+
+            // The health check counts the backup's backends while the Service has no active one.
+            let serving = if hints.has_active() { &own } else { &backup };
+            for (local, all) in local.iter_mut().zip(serving) {
+                let here = all.iter().filter(|(one, locality)| {
+                    one.state == BackendState::Active && locality.is_local()
+                });
                 local.extend(here.map(|(one, _)| one.address));
             }
+
             let is_split = is_split(decoded, port);
             for policy in [Policy::Cluster, Policy::Local]
                 .into_iter()
@@ -172,12 +171,13 @@ impl Model {
                     continue;
                 };
                 let edit = if let Some(tiers) = &specs[at].tiers {
-                    let ranking = around.ranking(port, policy, hints, *backups);
-                    if ranking != around.ranking(port, policy, &before.0, before.1) {
+                    let ranking = context.ranking(port, policy, hints, *backups);
+                    // A new ranking changes every member.
+                    if ranking != context.ranking(port, policy, &before.0, before.1) {
                         return None;
                     }
                     let members = [0, 1]
-                        .map(|at: usize| around.members(ranking, hints, &own[at], &backup[at]));
+                        .map(|at: usize| context.members(ranking, hints, &own[at], &backup[at]));
                     edit_tiers(
                         &specs[at],
                         tiers,
@@ -205,6 +205,7 @@ impl Summary {
         for address in before.iter().flat_map(|slice| slice.addresses()) {
             self.addresses.remove(&address);
         }
+        // A Service that was scaled down gives back its memory, without a rehash for each change.
         self.addresses.shrink_to(4 * self.addresses.len());
         after
             .iter()
@@ -245,6 +246,7 @@ fn edit_tiers(
     let next = tiers.edited(members);
     let none = Overlay::default();
     let [before, after] = Tiers::compare([(tiers, &none), (&next, &none)], ends.clone());
+    // A member that has changed is listed even if its backend has not; see `Edit::removed`.
     let changed = [(&before, &after), (&after, &before)].map(|(own, other)| {
         own.iter()
             .filter(|it| ends.contains(&it.end()) || !other.contains(*it))

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Service;
 use skep_balancing::{BACKUP, Prefer};
 
-use super::{Model, Outcome, backends_of, local_backends};
+use super::specs::{backends_of, local_backends};
+use super::{Model, Outcome};
 use crate::adjust::Overlay;
 use crate::backups::{BACKUP_USERS_MAX, Backups};
 use crate::candidates::Candidates;
@@ -55,17 +56,13 @@ impl Model {
             .get(name)
             .and_then(|decoded| decoded.ports.first()?.options.prefer)
             .is_some();
-        let Tiering {
-            preferring,
-            backups,
-            ..
-        } = &mut self.tiering;
-        let _changed = if prefers {
-            preferring.insert(name.clone())
+        if prefers {
+            self.tiering.preferring.insert(name.clone());
         } else {
-            preferring.remove(name)
-        };
-        let changed = backups.set(name, service);
+            self.tiering.preferring.remove(name);
+        }
+
+        let changed = self.tiering.backups.set(name, service);
         self.refresh_each(changed)
     }
 
@@ -73,19 +70,16 @@ impl Model {
     pub(super) fn refresh_backed(&mut self, backup: &ObjectName) -> Outcome {
         let mut all = Outcome::default();
         let users = Vec::from_iter(self.tiering.backups.users(backup).cloned());
-        users
-            .iter()
-            .for_each(|service| all.extend(self.invalidate(service)));
+        // Unlike `refresh`, this keeps the summaries, so that large Services are only edited.
+        for service in &users {
+            all.extend(self.invalidate(service));
+        }
         all
     }
 
     pub(super) fn tier_context(&self, service: &ObjectName) -> TierContext<'_> {
-        let backup = self
-            .tiering
-            .backups
-            .of(service)
-            .and_then(|backup| self.slices.get(backup));
-        let backup = backup.map(Vec::as_slice).unwrap_or_default();
+        let backup = self.tiering.backups.of(service);
+        let backup = backup.map_or(&[][..], |backup| self.slices_of(backup));
         TierContext {
             census: &self.tiering.census,
             node: &self.node.name,
@@ -110,9 +104,9 @@ impl Model {
 
     fn refresh_each(&mut self, services: Vec<ObjectName>) -> Outcome {
         let mut all = Outcome::default();
-        services
-            .iter()
-            .for_each(|service| all.extend(self.refresh(service)));
+        for service in &services {
+            all.extend(self.refresh(service));
+        }
         all
     }
 }
@@ -136,12 +130,16 @@ impl TierContext<'_> {
             return;
         }
         let hints = Hints::of(all.iter().copied());
+
+        // A pod that both Services select counts as the Service's own.
         let mut backup = backends_of(port, self.backup);
         let ends: BTreeSet<_> = all.iter().map(|(backend, _)| backend.end()).collect();
         backup.retain(|(backend, _)| !ends.contains(&backend.end()));
+
         let ranking @ Ranking {
             prefer, has_backup, ..
         } = self.ranking(port, policy, &hints, backup.len());
+        // Without a preference, the spec must not change with the nodes.
         let (own, nodes) = if prefer.is_some() {
             (self.own(), self.census.nodes())
         } else {
@@ -153,6 +151,7 @@ impl TierContext<'_> {
             nodes,
             prefer,
         );
+
         spec.backends = tiers.backends(&Overlay::default());
         spec.remote_only = spec.backends.is_empty() && (has_backup || !all.is_empty());
         spec.tiers = Some(Arc::new(tiers));
@@ -169,6 +168,7 @@ impl TierContext<'_> {
         // A UDP flow keeps any listed backend, so it would never leave a backup that stands by.
         let can_fail_over =
             port.protocol != Protocol::Udp && (policy == Policy::Cluster || !hints.has_remote());
+        // Traffic policies and hints win over a preference, which also needs this node to be ready.
         let has_choice =
             policy == Policy::Cluster && hints.allow_all() && self.own().node.is_some();
         let has_backup = backups > 0 && (can_fail_over || !hints.has_active());
@@ -192,15 +192,15 @@ impl TierContext<'_> {
         backup: &[(Backend, Locality)],
     ) -> Vec<Member> {
         let is_allowed =
-            |(_, place): &&(Backend, Locality)| policy == Policy::Cluster || place.is_local();
+            |(_, locality): &&(Backend, Locality)| policy == Policy::Cluster || locality.is_local();
         let own = self.own();
-        let member = |(backend, place): &(Backend, Locality), rank| {
+        let member = |(backend, locality): &(Backend, Locality), rank| {
             let areas = prefer
-                .map(|_| self.census.areas(place.id))
+                .map(|_| self.census.areas(locality.id))
                 .unwrap_or_default();
             let tier = match prefer {
                 _ if rank == Rank::Backup => BackendTier::Backup,
-                Some(Prefer::Node) if place.is_local() => BackendTier::Node,
+                Some(Prefer::Node) if locality.is_local() => BackendTier::Node,
                 Some(_) if own.zone.is_some() && areas.zone == own.zone => BackendTier::Zone,
                 _ => BackendTier::Cluster,
             };
@@ -210,16 +210,18 @@ impl TierContext<'_> {
                     ..*backend
                 },
                 rank,
-                node: place.id,
+                node: locality.id,
                 areas,
             }
         };
+
         let ranked =
             backends
                 .iter()
                 .filter(is_allowed)
                 .filter_map(|one| match hints.selects(policy, one) {
                     true => Some(member(one, Rank::Selected)),
+                    // Backends that hints give to other nodes are still tried before the backup.
                     false => has_backup.then(|| member(one, Rank::HintedAway)),
                 });
         let backup = backup.iter().filter(|one| has_backup && is_allowed(one));
