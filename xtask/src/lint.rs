@@ -1,5 +1,6 @@
 //! `./x lint`: runs all linters.
 
+mod cycles;
 mod layers;
 mod layout;
 mod slices;
@@ -36,6 +37,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         }
     };
     check("layers", &layers::check);
+    check("import cycles", &|| cycles::check(&paths::root()));
     check("slices", &slices::check);
     check("fmt", &|| fmt(args.fix));
     check("layout", &layout::check);
