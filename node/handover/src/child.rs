@@ -1,4 +1,4 @@
-//! Starts a child, and talks to it.
+//! Starts a child process, writes to it, and copies its log.
 
 use std::io;
 use std::process::Stdio;
@@ -11,7 +11,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio_util::codec::{FramedRead, LinesCodec};
 
-/// The variables that a child gets. The daemon's others may hold credentials.
+/// The environment variables that a child inherits. All others may hold credentials.
 const INHERITED: [&str; 4] = [
     "LD_LIBRARY_PATH",
     "RUST_BACKTRACE",
@@ -26,11 +26,11 @@ pub fn own_binary(name: &str) -> Command {
     // An upgrade may have replaced the file at the binary's path.
     let mut command = Command::new("/proc/self/exe");
     command.arg0(name).env_clear();
-    command.envs(
-        INHERITED
-            .iter()
-            .filter_map(|name| Some((name, std::env::var_os(name)?))),
-    );
+    for name in INHERITED {
+        if let Some(value) = std::env::var_os(name) {
+            command.env(name, value);
+        }
+    }
     command
 }
 
@@ -48,6 +48,7 @@ pub fn spawn(
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
+
     let pipes = child
         .stdin
         .take()
@@ -74,6 +75,7 @@ pub async fn send_line(
 
 /// Makes the calling child independent of the daemon's terminal, and names it.
 pub fn detach(name: &str) {
+    // `setsid` fails only if the process already leads a process group.
     let _leader = nix::unistd::setsid();
     // The kernel has named the process `exe`.
     let _unnamed = std::fs::write("/proc/self/comm", name);
@@ -83,9 +85,14 @@ pub fn detach(name: &str) {
 async fn copy_log(process: &str, log: ChildStderr) {
     let mut lines = FramedRead::new(log, LinesCodec::new_with_max_length(LOG_LINE_BYTES_MAX));
     while let Some(Ok(line)) = lines.next().await {
+        // A line that is not JSON, such as a fatal error, is logged whole as an error.
         let mut fields: Map<String, Value> = serde_json::from_str(&line).unwrap_or_default();
-        let [level, message, _] =
-            ["level", "message", "timestamp"].map(|key| fields.remove(key).unwrap_or_default());
+        let level = fields.remove("level").unwrap_or_default();
+        let message = fields.remove("message").unwrap_or_default();
+        // The daemon's log adds its own timestamp.
+        fields.remove("timestamp");
+
+        // Control characters could forge log lines, or drive the reader's terminal.
         let message = message
             .as_str()
             .unwrap_or(&line)

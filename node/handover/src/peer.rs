@@ -15,7 +15,8 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
 use crate::TIMEOUT;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// A process that need not be the caller's child.
 pub struct Peer {
@@ -29,6 +30,7 @@ pub struct Peer {
 /// # Errors
 /// The socket is not accessible, or its queue is full.
 pub fn connect(path: &Path) -> io::Result<Option<UnixStream>> {
+    // A blocking `connect` would wait forever on the full queue of a process that hangs.
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     match rustix::net::connect(&socket, &SocketAddrUnix::new(path)?) {
@@ -46,6 +48,7 @@ impl Peer {
     /// The process runs in another PID namespace.
     pub fn of(stream: &UnixStream) -> io::Result<Self> {
         match getsockopt(stream, sockopt::PeerCredentials)?.pid() {
+            // The kernel reports 0 for a process that has no ID in the caller's namespace.
             0 => Err(io::Error::other(
                 "the running server is in another PID namespace",
             )),
@@ -70,7 +73,10 @@ impl Peer {
             return false;
         };
         let status = String::from_utf8_lossy(&bytes[..len]);
-        !(status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n"))
+        // The main thread is a zombie as soon as it exits, while other threads may still run.
+        let is_zombie = status.contains("\nState:\tZ");
+        let has_other_threads = !status.contains("\nThreads:\t1\n");
+        !is_zombie || has_other_threads
     }
 
     /// Sends SIGTERM.
@@ -91,26 +97,30 @@ impl Peer {
         Ok(())
     }
 
-    /// Blocks while the process runs and `holds`. Returns `false` if that outlasts [`TIMEOUT`].
-    pub fn wait_while(&self, holds: impl Fn() -> bool) -> bool {
+    /// Blocks while the process runs and `condition` is true. Returns `false` after [`TIMEOUT`].
+    pub fn wait_while(&self, condition: impl Fn() -> bool) -> bool {
         let started = Instant::now();
-        while self.is_running() && holds() {
+        while self.is_running() && condition() {
             if started.elapsed() > TIMEOUT {
                 return false;
             }
-            std::thread::sleep(
-                started
-                    .elapsed()
-                    .clamp(POLL_INTERVAL, Duration::from_secs(1)),
-            );
+            // Sleeping for the time elapsed so far doubles the interval each round.
+            let interval = started
+                .elapsed()
+                .clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
+            std::thread::sleep(interval);
         }
         true
     }
 
     fn signal(&self, signal: Signal) -> io::Result<()> {
-        match self.is_running().then(|| kill(self.id, signal)) {
-            None | Some(Err(nix::errno::Errno::ESRCH)) => Ok(()),
-            Some(sent) => Ok(sent?),
+        // The ID of a process that has exited may belong to another one by now.
+        if !self.is_running() {
+            return Ok(());
+        }
+        match kill(self.id, signal) {
+            Err(nix::errno::Errno::ESRCH) => Ok(()),
+            sent => Ok(sent?),
         }
     }
 }

@@ -17,6 +17,7 @@ use rustix::net::{
 #[doc(alias = "limit")]
 pub const TIMEOUT: Duration = Duration::from_secs(10);
 const GROUP: u8 = b'S';
+/// The size of the control message for one group.
 const SPACE_BYTES: usize = rustix::cmsg_space!(ScmRights(2));
 
 /// A stream whose reads fail once the handover has taken [`TIMEOUT`].
@@ -49,6 +50,7 @@ pub fn send_sockets<'a, const N: usize>(
             SendFlags::NOSIGNAL,
         )?;
     }
+
     stream.write_all(&[end])?;
     stream.write_all(state)
 }
@@ -66,7 +68,9 @@ pub fn receive_sockets<const N: usize>(
         stream,
         started: Instant::now(),
     };
+
     loop {
+        // One byte at a time, so that nothing after `end` is consumed.
         let mut tag = [0];
         let mut space = [MaybeUninit::uninit(); SPACE_BYTES];
         let mut attached = RecvAncillaryBuffer::new(&mut space);
@@ -78,19 +82,18 @@ pub fn receive_sockets<const N: usize>(
         )?;
         match (tag, attached.drain().next()) {
             ([GROUP], Some(RecvAncillaryMessage::ScmRights(fds))) => {
-                groups.push(
-                    Vec::from_iter(fds)
-                        .try_into()
-                        .map_err(|_| io::ErrorKind::InvalidData)?,
-                );
+                let group = Vec::from_iter(fds).try_into();
+                groups.push(group.map_err(|_| io::ErrorKind::InvalidData)?);
             }
             _ if tag == [end] => return Ok((groups, deadline)),
+            // Also the end of the stream, which leaves the tag at 0.
             _ => return Err(io::ErrorKind::InvalidData.into()),
         }
     }
 }
 
 impl Deadline<'_> {
+    /// The stream, with the remaining time as its read timeout.
     fn limited(&self) -> io::Result<&UnixStream> {
         let left = TIMEOUT
             .checked_sub(self.started.elapsed())

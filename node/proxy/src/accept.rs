@@ -30,20 +30,54 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const YIELD_TIME: Duration = Duration::from_millis(1);
 /// The longest header of version 1 of the PROXY protocol.
 const LINE_BYTES_MAX: usize = 107;
+/// The longest ClientHello that is buffered.
 const HELLO_BYTES_MAX: usize = 80 << 10;
 
 /// A connection after its handshake.
 enum Started {
     Http(Socket),
     Https(Box<TlsStream<Socket>>),
+    /// A TLSRoute whose listener terminates TLS.
     Terminated(Box<TlsStream<Socket>>, Matched<State>, Open<State>),
-    /// With the bytes that were read.
+    /// TLS passthrough, with the bytes of the ClientHello, which the backend must get first.
     Passed(Socket, Matched<State>, Vec<u8>),
+}
+
+/// Why the proxy closes a connection before it has read a request.
+#[derive(Debug, thiserror::Error)]
+enum Rejected {
+    #[error("expected a header of the PROXY protocol")]
+    NoProxyHeader,
+    #[error("the ClientHello is too long")]
+    HelloTooLong,
+    #[error("no listener has the server name")]
+    NoListener,
+    #[error("no TLSRoute has the server name")]
+    NoRoute,
+    #[error("invalid CA")]
+    InvalidCa,
+    #[error("the client's certificate is no longer valid")]
+    ClientCertificate,
+    #[error("the client's address is not allowed")]
+    SourceDenied,
+    #[error("the client has exceeded a limit")]
+    RateLimited,
+    #[error("too many connections")]
+    Overloaded,
+    #[error("the backend is invalid")]
+    InvalidBackend,
+}
+
+impl From<Rejected> for io::Error {
+    fn from(rejected: Rejected) -> Self {
+        Self::other(rejected)
+    }
 }
 
 /// Accepts connections until it is dropped.
 pub(crate) async fn accept(tcp: TcpListener, port: Arc<Port>) {
     loop {
+        // All workers accept from the same socket, so a busy one gives the others a head start.
         if port.worker.is_ahead_of(&port.proxy.workers) {
             tokio::time::sleep(YIELD_TIME).await;
         }
@@ -57,6 +91,7 @@ pub(crate) async fn accept(tcp: TcpListener, port: Arc<Port>) {
             .any_listener(&port.socket)
             .map(settings)
         else {
+            // The listener was removed from the table, and its socket is about to close.
             continue;
         };
         let connection = Connection::new(Arc::clone(&port), stream.connection().clone(), edge);
@@ -89,17 +124,20 @@ async fn serve(stream: Socket, mut connection: Connection, has_tls: bool) -> io:
     }
 }
 
+/// Reads the PROXY protocol's header and performs the TLS handshake, if the listener has them.
 async fn start(
     mut stream: Socket,
     connection: &mut Connection,
     has_tls: bool,
 ) -> io::Result<Started> {
+    // The header is accepted only from trusted proxies. Any other peer could forge its address.
     if connection.edge.proxy_protocol
         && connection.is_trusted(connection.peer)
         && let Some(client) = read_proxy_header(&mut stream).await?
     {
         connection.set_peer(client);
     }
+
     if !has_tls {
         return Ok(Started::Http(stream));
     }
@@ -113,16 +151,14 @@ async fn start(
     let (open, certificate, matched) = {
         let table = connection.port.proxy.tables.read();
         let socket = &connection.port.socket;
-        let open = table
-            .listener(socket, &name)
-            .ok_or_else(|| io::Error::other("no listener has the server name"))?;
-        let unrouted = || io::Error::other("no TLSRoute has the server name");
+        let open = table.listener(socket, &name).ok_or(Rejected::NoListener)?;
         let matched = match open.listener().mode {
+            // An HTTPS listener has a route for the connection only with `ssl-passthrough`.
             Mode::Http => table.route_passthrough(open.listener(), &name),
             _ => Some(
                 table
                     .route_connection(open.listener(), &name)
-                    .ok_or_else(unrouted)?,
+                    .ok_or(Rejected::NoRoute)?,
             ),
         };
         (
@@ -131,6 +167,7 @@ async fn start(
             matched,
         )
     };
+
     connection.server_name = Some(name);
     let matched = match matched {
         Some(matched) if open.listener().mode != Mode::Terminate => {
@@ -138,31 +175,22 @@ async fn start(
         }
         other => other,
     };
-    let frontend = open
-        .compiled
-        .state
-        .tls
+
+    let configs = &open.compiled.state.tls;
+    let frontend = configs
         .frontend(open.validation())
-        .ok_or_else(|| io::Error::other("invalid CA"))?;
-    let certificate = certificate.or_else(|| {
-        open.compiled
-            .part
-            .frontend
-            .has_self_signed
-            .then(|| SELF_SIGNED.clone())?
-    });
+        .ok_or(Rejected::InvalidCa)?;
+    let has_self_signed = open.compiled.part.frontend.has_self_signed;
+    let certificate = certificate.or_else(|| has_self_signed.then(|| SELF_SIGNED.clone())?);
     let config = frontend.config(certificate, matched.is_none());
-    let stream = Box::new(
-        StartHandshake::from_parts(accepted, stream)
-            .into_stream(config)
-            .await?,
-    );
+    let handshake = StartHandshake::from_parts(accepted, stream).into_stream(config);
+    let stream = Box::new(handshake.await?);
+
     connection.client_certificate = frontend.verify_client(stream.get_ref().1.peer_certificates());
     if !frontend.serves(connection.client_certificate.as_ref()) {
-        return Err(io::Error::other(
-            "the client's certificate is no longer valid",
-        ));
+        return Err(Rejected::ClientCertificate.into());
     }
+
     Ok(match matched {
         Some(matched) => Started::Terminated(stream, matched, open),
         None => Started::Https(stream),
@@ -191,28 +219,27 @@ async fn read_proxy_header(stream: &mut Socket) -> io::Result<Option<IpAddr>> {
             _ => None,
         });
     }
+
+    // Version 1 has no length field. Reading byte by byte leaves the request in the socket.
     while header.starts_with(b"PROXY ")
         && !header.ends_with(b"\r\n")
         && header.len() < LINE_BYTES_MAX
     {
         header.push(stream.read_u8().await?);
     }
+
     if !header.is_ascii() || !header.ends_with(b"\r\n") {
-        return Err(io::Error::other("expected a header of the PROXY protocol"));
+        return Err(Rejected::NoProxyHeader.into());
     }
-    Ok(
-        match v1::Header::try_from(&header[..])
-            .map_err(io::Error::other)?
-            .addresses
-        {
-            v1::Addresses::Tcp4(addresses) => Some(addresses.source_address.into()),
-            v1::Addresses::Tcp6(addresses) => Some(addresses.source_address.into()),
-            v1::Addresses::Unknown => None,
-        },
-    )
+    let header = v1::Header::try_from(&header[..]).map_err(io::Error::other)?;
+    Ok(match header.addresses {
+        v1::Addresses::Tcp4(addresses) => Some(addresses.source_address.into()),
+        v1::Addresses::Tcp6(addresses) => Some(addresses.source_address.into()),
+        v1::Addresses::Unknown => None,
+    })
 }
 
-/// Also returns the bytes that were read.
+/// Reads the ClientHello. Also returns its raw bytes, for passthrough.
 async fn read_hello(stream: &mut Socket) -> io::Result<(Accepted, Vec<u8>)> {
     let mut acceptor = Acceptor::default();
     let mut bytes = Vec::new();
@@ -221,11 +248,13 @@ async fn read_hello(stream: &mut Socket) -> io::Result<(Accepted, Vec<u8>)> {
         let len = stream.read(&mut buffer).await?;
         let mut unread = &buffer[..len];
         bytes.extend_from_slice(unread);
+        // One call may take only a part of the bytes.
         while acceptor.read_tls(&mut unread)? > 0 && !unread.is_empty() {}
         match acceptor.accept() {
             Ok(Some(accepted)) => return Ok((accepted, bytes)),
             Ok(None) if len > 0 => {}
             Ok(None) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            // The alert tells the client why its handshake failed.
             Err((error, mut alert)) => {
                 let mut record = Vec::new();
                 alert.write_all(&mut record)?;
@@ -234,12 +263,13 @@ async fn read_hello(stream: &mut Socket) -> io::Result<(Accepted, Vec<u8>)> {
             }
         }
     }
-    Err(io::Error::other("the ClientHello is too long"))
+    Err(Rejected::HelloTooLong.into())
 }
 
 /// Applies the source ranges and limits of an Ingress to a connection that is passed through.
 fn admit(policy: &Policy, route: &Route, exchange: &mut Exchange) -> io::Result<()> {
-    // A trusted proxy names its clients in headers, which stay encrypted.
+    // A trusted proxy reports the client IP in headers, which stay encrypted. An unknown client is
+    // in no allowed range, and in every denied one.
     let client = exchange.client;
     let is_unknown = exchange.connection.has_trusted_headers();
     let is_allowed = policy.allowed.is_empty()
@@ -247,21 +277,21 @@ fn admit(policy: &Policy, route: &Route, exchange: &mut Exchange) -> io::Result<
             .allowed
             .iter()
             .any(|it| !is_unknown && it.contains(&client));
-    if !is_allowed
-        || policy
-            .denied
-            .iter()
-            .any(|it| is_unknown || it.contains(&client))
-    {
+    let is_denied = policy
+        .denied
+        .iter()
+        .any(|it| is_unknown || it.contains(&client));
+    if !is_allowed || is_denied {
         exchange.status = StatusCode::FORBIDDEN.as_u16();
-        return Err(io::Error::other("the client's address is not allowed"));
+        return Err(Rejected::SourceDenied.into());
     }
+
     exchange.limited = route
         .limiter
         .take(&policy.limits, client, Instant::now)
         .map_err(|_| {
             skep_https::count_refusal("ingress requests", "client");
-            io::Error::other("the client has exceeded a limit")
+            Rejected::RateLimited
         })?;
     Ok(())
 }
@@ -281,25 +311,29 @@ async fn relay(
     let mut exchange = Exchange::of_connection(connection);
     let state = &matched.compiled().state;
     exchange.set_route(&state.route);
+
+    // The status is only for the access log and the metrics. It stays 503 until a backend accepts.
     exchange.status = StatusCode::SERVICE_UNAVAILABLE.as_u16();
-    matched
-        .policy()
-        .map_or(Ok(()), |policy| admit(policy, &state.route, &mut exchange))?;
+
+    if let Some(policy) = matched.policy() {
+        admit(policy, &state.route, &mut exchange)?;
+    }
     let _admission = proxy
         .admit(client_ip, &state.route)
-        .map_err(|_| io::Error::other("too many connections"))?;
-    let target = matched
-        .target()
-        .ok_or_else(|| io::Error::other("the backend is invalid"))?;
+        .map_err(|_| Rejected::Overloaded)?;
+
+    let target = matched.target().ok_or(Rejected::InvalidBackend)?;
+    // With passthrough, the client does the TLS handshake with the backend.
     let dial = terminated.map_or(Some(Dial::default()), |open| {
         Dial::of(target, matched.compiled(), &open.compiled.state)
     });
-    let dial = dial.ok_or_else(|| io::Error::other("invalid CA"))?;
+    let dial = dial.ok_or(Rejected::InvalidCa)?;
     let endpoints = proxy.endpoints.get(target);
     let (mut backend, endpoint) = dial.connect_any(&endpoints.next(None)).await?;
     exchange.set_endpoint(endpoint);
     exchange.status = StatusCode::OK.as_u16();
     backend.write_all(&hello).await?;
+
     // The connection may outlive many versions of its route.
     drop((matched, hello));
     let copied = closing

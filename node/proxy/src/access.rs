@@ -12,11 +12,11 @@ use skep_ingress_annotations::{HttpsRedirect, Policy, Variables};
 
 use crate::exchange::Exchange;
 use crate::forward::{Local, Routed};
-use crate::state::{Crowded, Proxy, State};
+use crate::state::{Overload, Proxy, State};
 use crate::{basic_auth, external_auth};
 
-/// The checks that need no I/O. Returns whether the client's address is allowed, which with
-/// `satisfy_any` is enough, but not required.
+/// Runs the checks that need no I/O. Returns whether the client IP is in an allowed range. With
+/// `satisfy_any`, such a client skips authentication, and any other may still authenticate.
 pub(crate) fn admit(
     routed: &Routed<'_>,
     headers: &HeaderMap,
@@ -38,26 +38,27 @@ pub(crate) fn admit(
             .take(&policy.limits, client, Instant::now)
             .map_err(|_| {
                 skep_https::count_refusal("ingress requests", "client");
-                retry_later(
-                    StatusCode::from_u16(policy.limits.status)
-                        .unwrap_or(StatusCode::TOO_MANY_REQUESTS),
-                    None,
-                )
+                let status = StatusCode::from_u16(policy.limits.status);
+                retry_later(status.unwrap_or(StatusCode::TOO_MANY_REQUESTS), None)
             })?;
         redirect(policy, &routed.original, headers)?;
     }
-    exchange.admission = Some(routed.proxy.admit(client, route).map_err(
-        |crowded| match crowded {
-            Crowded::Source(refusal) => {
+
+    let admission = routed
+        .proxy
+        .admit(client, route)
+        .map_err(|overload| match overload {
+            Overload::Source(refusal) => {
                 retry_later(StatusCode::TOO_MANY_REQUESTS, Some(format!("{refusal}\n")))
             }
-            Crowded::Route => retry_later(StatusCode::SERVICE_UNAVAILABLE, None),
-        },
-    )?);
+            Overload::Route => retry_later(StatusCode::SERVICE_UNAVAILABLE, None),
+        })?;
+    exchange.admission = Some(admission);
     Ok(is_allowed)
 }
 
-/// Returns the cookies that the authentication server has set.
+/// Runs basic and external authentication. Returns the cookies that the authentication server has
+/// set.
 pub(crate) async fn authenticate(
     routed: &Routed<'_>,
     head: &mut Parts,
@@ -66,18 +67,22 @@ pub(crate) async fn authenticate(
     let Some(policy) = routed.matched.policy() else {
         return Ok(Vec::new());
     };
+    // The backend trusts these headers, so they are removed even if the server is not asked.
     if let Some(auth) = &policy.external_auth {
         external_auth::remove_claims(auth, &mut head.headers);
     }
+
     let granted = if policy.satisfy_any && is_allowed {
         None
     } else {
         check(routed, policy, head).await?
     };
+
     // The password is for the Ingress, not for its backend.
     if policy.basic_auth.is_some() {
         head.headers.remove(header::AUTHORIZATION);
     }
+
     let Some(auth) = &policy.external_auth else {
         return Ok(Vec::new());
     };
@@ -96,14 +101,10 @@ async fn check(
 ) -> Result<Option<HeaderMap>, Local> {
     if let Some(auth) = &policy.basic_auth {
         let route = routed.matched.compiled();
-        match Box::pin(basic_auth::check(
-            auth,
-            route.part.namespace(),
-            &route.state.passwords,
-            &head.headers,
-        ))
-        .await
-        {
+        let namespace = route.part.namespace();
+        let checking = basic_auth::check(auth, namespace, &route.state.passwords, &head.headers);
+        // With `satisfy_any`, one method must succeed. Otherwise both must.
+        match Box::pin(checking).await {
             Ok(()) if policy.satisfy_any => return Ok(None),
             Err(refusal) if !policy.satisfy_any || policy.external_auth.is_none() => {
                 return Err(refusal);
@@ -111,6 +112,7 @@ async fn check(
             _ => {}
         }
     }
+
     match &policy.external_auth {
         Some(auth) => Box::pin(external_auth::check(auth, routed, head))
             .await
@@ -147,6 +149,7 @@ pub(crate) fn require_https(
                 .has_certificate(&https, host, matched.compiled().part.namespace())
         }
     };
+
     if is_needed {
         Err(Local::redirect(
             308,
@@ -161,9 +164,10 @@ pub(crate) fn require_https(
 pub(crate) fn check_source(policy: &Policy, client: IpAddr) -> Result<bool, Local> {
     let is_in = |ranges: &[ipnet::IpNet]| ranges.iter().any(|range| range.contains(&client));
     let is_allowed = is_in(&policy.allowed);
-    let has_other_way =
+    let may_authenticate =
         policy.satisfy_any && (policy.basic_auth.is_some() || policy.external_auth.is_some());
-    if is_in(&policy.denied) || !(is_allowed || policy.allowed.is_empty() || has_other_way) {
+    // A denied range always wins. An empty list of allowed ranges allows everybody.
+    if is_in(&policy.denied) || !(is_allowed || policy.allowed.is_empty() || may_authenticate) {
         return Err(StatusCode::FORBIDDEN.into());
     }
     Ok(is_allowed)
@@ -190,6 +194,7 @@ pub(crate) fn redirect(
     Ok(())
 }
 
+/// A refusal with `Retry-After`.
 pub(crate) fn retry_later(status: StatusCode, text: Option<String>) -> Local {
     Local {
         status,

@@ -21,6 +21,7 @@ use crate::connection::Connection;
 /// namespaces together have twice as many. Further ones are dropped and counted.
 #[doc(alias = "limit")]
 const NAMESPACE_LINES_MAX: usize = 16_384;
+/// The lines that each namespace may queue while the log is overloaded.
 const RESERVED_LINES: usize = 128;
 const FILE_SIZE_MAX_MB: u64 = 100;
 const OLD_FILES_MAX: usize = 4;
@@ -28,7 +29,7 @@ const FIELD_BYTES_MAX: usize = 512;
 /// The writer's pause after a batch, so that requests need not wake it.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Its thread starts with the first line.
+/// The queue of lines, and the thread that writes them. The thread starts with the first line.
 #[derive(Default)]
 pub(crate) struct AccessLog {
     queue: Mutex<FairQueue<Box<Record>>>,
@@ -55,27 +56,20 @@ pub(crate) struct Record {
 
 impl Record {
     pub(crate) fn of_connection(connection: &Connection) -> Self {
-        let (route, method, path, user_agent, status, bytes, duration_us, endpoint) =
-            Default::default();
-        let time = Timestamp::now();
-        let client = connection.peer;
-        let gateway = connection.port.socket.to_string();
-        let protocol = "TLS".to_owned();
-        let host = connection.server_name.clone().unwrap_or_default();
         Self {
-            time,
-            client,
-            gateway,
-            route,
-            protocol,
-            method,
-            host,
-            path,
-            user_agent,
-            status,
-            bytes,
-            duration_us,
-            endpoint,
+            time: Timestamp::now(),
+            client: connection.peer,
+            gateway: connection.port.socket.to_string(),
+            route: String::new(),
+            protocol: "TLS".to_owned(),
+            method: String::new(),
+            host: connection.server_name.clone().unwrap_or_default(),
+            path: String::new(),
+            user_agent: String::new(),
+            status: 0,
+            bytes: 0,
+            duration_us: 0,
+            endpoint: None,
         }
     }
 
@@ -89,11 +83,10 @@ impl Record {
                 .map(|value| text(value.as_bytes()))
                 .unwrap_or_default()
         };
+
         self.protocol = format!("{:?}", head.version);
-        (self.method, self.path) = (
-            text(head.method.as_str().as_bytes()),
-            text(head.uri.path().as_bytes()),
-        );
+        self.method = text(head.method.as_str().as_bytes());
+        self.path = text(head.uri.path().as_bytes());
         self.host = head
             .uri
             .host()
@@ -111,12 +104,14 @@ impl AccessLog {
                 .spawn(|| write_all(&self.queue))
                 .ok()
         };
+
         match push(&self.queue, namespace, record) {
-            Some(1) => self
-                .writer
-                .get_or_init(start)
-                .iter()
-                .for_each(|writer| writer.thread().unpark()),
+            // The writer sleeps only when the queue is empty, so only the first line wakes it.
+            Some(1) => {
+                if let Some(writer) = self.writer.get_or_init(start) {
+                    writer.thread().unpark();
+                }
+            }
             Some(_) => {}
             None => skep_https::count_refusal("ingress access log", "full"),
         }
@@ -138,6 +133,7 @@ fn push<T>(queue: &Mutex<FairQueue<T>>, namespace: &str, line: T) -> Option<usiz
     } else {
         RESERVED_LINES
     };
+    // The first test saves the lookup of the namespace while the queue is short.
     if queue.len() >= own_max && queue.len_of(namespace) >= own_max {
         return None;
     }
@@ -153,9 +149,10 @@ fn write_all(queue: &Mutex<FairQueue<Box<Record>>>) {
         backups_max: OLD_FILES_MAX,
         age_max_days: 0,
     };
+
     let mut has_failed = false;
     loop {
-        // The whole queue, so that requests wait only for a swap.
+        // Take the whole queue, so that requests wait only for a swap.
         let mut batch = std::mem::take(&mut *queue.lock());
         if batch.is_empty() {
             std::thread::park();
@@ -167,12 +164,13 @@ fn write_all(queue: &Mutex<FairQueue<Box<Record>>>) {
             .collect();
         // A predecessor that still drains may have rotated the file.
         let written = LogFile::open(&options).and_then(|mut file| file.write(&lines));
-        if let (Err(error), false) = (
-            &written,
-            std::mem::replace(&mut has_failed, written.is_err()),
-        ) {
+        // Only the first of consecutive failures is logged.
+        if let Err(error) = &written
+            && !has_failed
+        {
             tracing::warn!(%error, "failed to write the access log; lines are lost");
         }
+        has_failed = written.is_err();
         std::thread::sleep(BATCH_INTERVAL);
     }
 }

@@ -22,9 +22,10 @@ use crate::forward::Local;
 const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The cost of SHA-crypt grows with the password's length.
 const CREDENTIALS_BYTES_MAX: usize = 384;
+/// The valid credentials that are cached for one Ingress. Further ones are hashed each time.
 const VERIFIED_MAX: usize = 4_096;
 
-/// So that a namespace's passwords take at most one CPU, and leave one to the others.
+/// Limits the hashing of one namespace to one CPU, which leaves one for the others.
 static HASHING: LazyLock<FairPool> = LazyLock::new(|| {
     FairPool::new(PoolLimits {
         permits: 2,
@@ -36,12 +37,13 @@ static HASHING: LazyLock<FairPool> = LazyLock::new(|| {
 /// The state of an Ingress with basic authentication.
 #[derive(Default)]
 pub(crate) struct Passwords {
-    /// The digests of credentials that were right.
+    /// The digests of credentials that were verified.
     verified: Mutex<HashSet<Vec<u8>>>,
     /// Held while a request waits for [`HASHING`].
     turn: tokio::sync::Mutex<()>,
 }
 
+/// Verifies the request's credentials. The error is the response: 401, or 503 under overload.
 pub(crate) async fn check(
     auth: &BasicAuth,
     namespace: &str,
@@ -57,6 +59,7 @@ pub(crate) async fn check(
             text: None,
         }
     };
+
     let credentials = credentials(headers).ok_or_else(refusal)?;
     let (user, password) = credentials.split_once(':').ok_or_else(refusal)?;
     let hash = auth.users.get(user).ok_or_else(refusal)?;
@@ -65,22 +68,25 @@ pub(crate) async fn check(
     if is_known() {
         return Ok(());
     }
+
     let hashing = async {
         let _turn = passwords.turn.lock().await;
+        // Another request with the same credentials may have been verified meanwhile.
         if is_known() {
             return Some(true);
         }
         let permit = HASHING.acquire(namespace).await.ok()?;
         let hash = hash.clone();
         let password = password.to_owned();
-        let is_right = permit.run(move || verify(&hash, &password)).await?;
+        let is_valid = permit.run(move || verify(&hash, &password)).await?;
         let mut verified = passwords.verified.lock();
-        if is_right && verified.len() < VERIFIED_MAX {
+        if is_valid && verified.len() < VERIFIED_MAX {
             verified.insert(key.as_ref().to_vec());
         }
-        Some(is_right)
+        Some(is_valid)
     };
-    let is_right = tokio::time::timeout(HASH_TIMEOUT, hashing)
+
+    let is_valid = tokio::time::timeout(HASH_TIMEOUT, hashing)
         .await
         .ok()
         .flatten()
@@ -88,26 +94,24 @@ pub(crate) async fn check(
             skep_https::count_refusal("ingress passwords", "full");
             retry_later(StatusCode::SERVICE_UNAVAILABLE, None)
         })?;
-    if is_right { Ok(()) } else { Err(refusal()) }
+    if is_valid { Ok(()) } else { Err(refusal()) }
 }
 
-/// `USER:PASSWORD`
+/// Decodes the `Authorization` header to `USER:PASSWORD`.
 fn credentials(headers: &HeaderMap) -> Option<String> {
     let (scheme, encoded) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    let is_basic = scheme.eq_ignore_ascii_case("basic") && encoded.len() <= CREDENTIALS_BYTES_MAX;
-    String::from_utf8(
-        BASE64_STANDARD
-            .decode(is_basic.then_some(encoded.trim())?)
-            .ok()?,
-    )
-    .ok()
+    if !scheme.eq_ignore_ascii_case("basic") || encoded.len() > CREDENTIALS_BYTES_MAX {
+        return None;
+    }
+    let decoded = BASE64_STANDARD.decode(encoded.trim()).ok()?;
+    String::from_utf8(decoded).ok()
 }
 
 fn verify(hash: &Hash, password: &str) -> bool {
     match hash {
         Hash::Crypt(hash) => htauth::verify_password(password, hash).unwrap_or(false),
         Hash::Sha1(hash) => {
-            // Comparing digests takes a time that tells nothing about the hash.
+            // Compare digests, so that the timing of the comparison reveals nothing about the hash.
             let own =
                 BASE64_STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, password.as_bytes()));
             digest(&SHA256, own.as_bytes()).as_ref() == digest(&SHA256, hash.as_bytes()).as_ref()

@@ -19,8 +19,9 @@ pub const USER: u32 = 61_000;
 pub(crate) const LOG_DIR: &str = "log";
 pub(crate) const BODY_DIR: &str = "bodies";
 /// The C library resolves the names of authentication servers and trace collectors with these.
-const COPIED: [&str; 2] = ["etc/hosts", "etc/resolv.conf"];
+const RESOLVER_FILES: [&str; 2] = ["etc/hosts", "etc/resolv.conf"];
 
+/// The system calls that are allowed with any arguments.
 #[rustfmt::skip]
 const ALLOWED: &[libc::c_long] = &[
     // Sockets and pipes
@@ -43,7 +44,7 @@ const ALLOWED: &[libc::c_long] = &[
     libc::SYS_pread64, libc::SYS_pwrite64, libc::SYS_statfs, libc::SYS_getcwd,
 ];
 #[cfg(target_arch = "x86_64")]
-const ALLOWED_HERE: &[libc::c_long] = &[
+const ALLOWED_ON_ARCH: &[libc::c_long] = &[
     libc::SYS_epoll_wait,
     libc::SYS_poll,
     libc::SYS_rename,
@@ -52,9 +53,9 @@ const ALLOWED_HERE: &[libc::c_long] = &[
 ];
 /// `renameat`, for which the `libc` crate has no constant there.
 #[cfg(not(target_arch = "x86_64"))]
-const ALLOWED_HERE: &[libc::c_long] = &[38];
+const ALLOWED_ON_ARCH: &[libc::c_long] = &[38];
 
-/// Confines all threads for good. `root` becomes the root directory.
+/// Confines all threads permanently. `root` becomes the root directory.
 ///
 /// # Errors
 /// The caller is not root, `root` is not writable, or the kernel lacks seccomp.
@@ -63,29 +64,33 @@ pub(crate) fn confine(root: &Path) -> io::Result<()> {
         fs::create_dir_all(root.join(dir))?;
         fs::set_permissions(root.join(dir), Permissions::from_mode(0o755))?;
     }
-    [LOG_DIR, BODY_DIR]
-        .iter()
-        .try_for_each(|dir| chown(root.join(dir), Some(USER), Some(USER)))?;
-    for file in COPIED {
-        fs::write(
-            root.join(file),
-            fs::read(Path::new("/").join(file)).unwrap_or_default(),
-        )?;
+
+    for dir in [LOG_DIR, BODY_DIR] {
+        chown(root.join(dir), Some(USER), Some(USER))?;
+    }
+    for file in RESOLVER_FILES {
+        // A file that the host lacks becomes an empty one.
+        let content = fs::read(Path::new("/").join(file)).unwrap_or_default();
+        fs::write(root.join(file), content)?;
         fs::set_permissions(root.join(file), Permissions::from_mode(0o644))?;
     }
+
     chroot(root)?;
     std::env::set_current_dir("/")?;
+
+    // The user changes last, because changing the groups requires root.
     let user = Uid::from_raw(USER);
     let group = Gid::from_raw(USER);
     setgroups(&[])?;
     setresgid(group, group, group)?;
     setresuid(user, user, user)?;
+
     // Also sets no_new_privs.
     seccompiler::apply_filter_all_threads(&filter().map_err(io::Error::other)?)
         .map_err(io::Error::other)
 }
 
-/// Other calls fail with ENOSYS, on which libraries fall back to older ones.
+/// The seccomp filter. Other calls fail with ENOSYS, on which libraries fall back to older ones.
 fn filter() -> Result<BpfProgram, BackendError> {
     let rule = |argument, operator, value: u32| {
         SeccompRule::new(vec![SeccompCondition::new(
@@ -95,17 +100,19 @@ fn filter() -> Result<BpfProgram, BackendError> {
             value.into(),
         )?])
     };
+
     let one_of = |argument, values: &[u32]| -> Result<Vec<_>, _> {
         values
             .iter()
             .map(|value| rule(argument, SeccompCmpOp::Eq, *value))
             .collect()
     };
+
     let is_zero =
         |argument| SeccompCondition::new(argument, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, 0);
     let mut rules: BTreeMap<_, _> = ALLOWED
         .iter()
-        .chain(ALLOWED_HERE)
+        .chain(ALLOWED_ON_ARCH)
         .map(|call| (*call, Vec::new()))
         .collect();
     let thread = libc::CLONE_THREAD.cast_unsigned();
@@ -128,6 +135,7 @@ fn filter() -> Result<BpfProgram, BackendError> {
             libc::SYS_setpriority,
             vec![SeccompRule::new(vec![is_zero(0)?, is_zero(1)?])?],
         ),
+        // Threads, but no processes.
         (
             libc::SYS_clone,
             vec![rule(0, SeccompCmpOp::MaskedEq(thread.into()), thread)?],

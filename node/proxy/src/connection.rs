@@ -64,17 +64,17 @@ pub(crate) struct Connection {
     pub(crate) has_body: AtomicBool,
     /// Set at each tick while an HTTP/1.1 request is in progress.
     pub(crate) is_overdue: AtomicBool,
-    /// The numbers of requests.
+    /// The number of requests that have started, and that have finished.
     pub(crate) started: AtomicU64,
     pub(crate) finished: AtomicU64,
     pub(crate) unread: Unread,
-    /// Only for Ingresses.
+    /// Hides characters of a query that hyper would reject. Only Ingresses have it.
     pub(crate) masker: Option<Masker>,
     _open: (TaskTrackerToken, Option<Counted>),
 }
 
-/// The responses that wait for the client, by the period in which they began to. With HTTP/2, a
-/// client can withhold flow control credit without the kernel noticing.
+/// Counts the responses that wait for the client, by the period in which the wait began. With
+/// HTTP/2, a client can withhold flow control credit without the kernel noticing.
 #[derive(Default)]
 pub(crate) struct Unread {
     period: AtomicUsize,
@@ -109,21 +109,20 @@ impl Connection {
             port.proxy.open.token(),
             port.worker.connections.take(usize::MAX),
         );
-        let (server_name, client_certificate, is_http2, started, finished) = Default::default();
+        let is_ingress = port.socket.gateway == skep_httproute::Socket::INGRESSES;
         let peer_text = headers::address(peer);
         Self {
-            masker: (port.socket.gateway == skep_httproute::Socket::INGRESSES)
-                .then(Masker::default),
+            masker: is_ingress.then(Masker::default),
             port,
             handle,
             edge,
             peer,
             peer_text,
-            server_name,
-            client_certificate,
-            is_http2,
-            started,
-            finished,
+            server_name: None,
+            client_certificate: None,
+            is_http2: AtomicBool::new(false),
+            started: AtomicU64::new(0),
+            finished: AtomicU64::new(0),
             has_body: AtomicBool::new(false),
             is_overdue: AtomicBool::new(false),
             unread: Unread::default(),
@@ -143,7 +142,8 @@ impl Connection {
             .any(|range| range.contains(&address))
     }
 
-    /// Whether the peer is a proxy whose headers are believed.
+    /// Whether the peer is trusted to report the client IP in headers. With the PROXY protocol,
+    /// `peer` is already the client.
     pub(crate) fn has_trusted_headers(&self) -> bool {
         !self.edge.proxy_protocol && self.is_trusted(self.peer)
     }
@@ -155,13 +155,14 @@ where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let service = service_fn(|mut request| {
-        connection
-            .masker
-            .iter()
-            .for_each(|masker| masker.unmask(&mut request));
+        if let Some(masker) = &connection.masker {
+            masker.unmask(&mut request);
+        }
         forward::answer(request, Arc::clone(&connection))
     });
+
     let mut builder = auto::Builder::new(TokioExecutor::new());
+    // The loop below enforces the timeouts, so that a request needs no timer.
     builder
         .http1()
         .header_read_timeout(None)
@@ -172,20 +173,23 @@ where
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEAD_BYTES_MAX);
-    // So that streams whose backends do not read cannot use up the window of the others.
-    let whole = STREAM_WINDOW_BYTES * STREAMS_MAX;
+
+    // The connection's window covers all streams, so a stalled backend cannot block the others.
+    let connection_window = STREAM_WINDOW_BYTES * STREAMS_MAX;
     builder
         .http2()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(whole);
+        .initial_connection_window_size(connection_window);
     let mut serving = pin!(builder.serve_connection_with_upgrades(
         TokioIo::new(Watched::new(stream, Arc::clone(&connection))),
         service
     ));
+
     let mut seen = 0;
     let mut idle = Duration::ZERO;
     let mut is_closing = false;
     let evicted = connection.handle.closing();
+
     for tick in 1_u64.. {
         if let Ok(ended) = tokio::time::timeout(TICK, serving.as_mut()).await {
             return ended.map_err(io::Error::other);
@@ -199,22 +203,25 @@ where
             Duration::ZERO
         };
         seen = finished;
-        connection.is_overdue.store(
-            started != finished && !connection.is_http2.load(Ordering::Relaxed),
-            Ordering::Relaxed,
-        );
-        let is_over = match connection.port.is_closed() {
-            // GOAWAY loses no request.
-            true => connection.is_http2.load(Ordering::Relaxed) || idle >= DRAINING_IDLE_TIMEOUT,
-            false => idle >= IDLE_TIMEOUT,
+        let is_http2 = connection.is_http2.load(Ordering::Relaxed);
+        let is_overdue = started != finished && !is_http2;
+        connection.is_overdue.store(is_overdue, Ordering::Relaxed);
+
+        let should_close = if connection.port.is_closed() {
+            // HTTP/2 can close at once, because GOAWAY loses no request.
+            is_http2 || idle >= DRAINING_IDLE_TIMEOUT
+        } else {
+            idle >= IDLE_TIMEOUT
         };
+        // A period is half of the send timeout, and a response is stalled after two of them.
         let is_stalled = tick % (SEND_TIMEOUT.as_secs() / 2 / TICK.as_secs()) == 0
             && connection.unread.advance();
         if evicted.is_cancelled() || is_stalled || (is_closing && idle >= CLOSE_TIMEOUT) {
             break;
         }
-        if is_over && !is_closing {
-            (is_closing, idle) = (true, Duration::ZERO);
+        if should_close && !is_closing {
+            is_closing = true;
+            idle = Duration::ZERO;
             serving.as_mut().graceful_shutdown();
         }
     }

@@ -30,15 +30,24 @@ struct Stream {
     has_ended: bool,
 }
 
-/// Says when a backend has taken too long.
+/// Enforces the timeouts of one request to a backend.
 pub(crate) struct Timer {
-    /// For the whole exchange.
+    /// The deadline of the whole exchange.
     deadline: Option<Instant>,
-    /// For a pause while the request is sent, and afterwards.
+    /// The idle timeouts: while the request is sent, and afterwards.
     pauses: [Option<Duration>; 2],
-    /// Since when the proxy has been waiting for the backend. It does not while a client is slow.
+    /// When the proxy began to wait for the backend. Time spent on a slow client does not count.
     waiting: Option<Instant>,
     sleep: Pin<Box<Sleep>>,
+}
+
+/// Why the proxy aborts a response that it has begun to send.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("the backend timed out")]
+    TimedOut,
+    #[error("the backend reset the stream before its end")]
+    Reset,
 }
 
 impl Timer {
@@ -54,7 +63,7 @@ impl Timer {
         }))
     }
 
-    /// Call it while the backend has nothing to read. Ready if it has timed out.
+    /// Returns `Ready` on a timeout. Must be polled only while the proxy waits for the backend.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, upload: &Upload) -> Poll<()> {
         let waiting = *self.waiting.get_or_insert_with(Instant::now);
         loop {
@@ -63,8 +72,8 @@ impl Timer {
                 .progress()
                 .map_or(waiting, |progress| progress.max(waiting));
             let pause = self.pauses[usize::from(upload.is_complete())];
-            if pause
-                .map(|pause| since.plus(pause))
+            let idle_deadline = pause.map(|pause| since.plus(pause));
+            if idle_deadline
                 .into_iter()
                 .chain(self.deadline)
                 .any(|end| end <= now)
@@ -85,7 +94,7 @@ impl Timer {
         }
     }
 
-    /// The backend has sent something. Returns whether the exchange may go on.
+    /// Resets the idle timeout after data from the backend. Returns `false` past the deadline.
     pub(crate) fn advance(&mut self) -> bool {
         self.waiting = None;
         self.deadline
@@ -125,10 +134,9 @@ impl Download {
 
 impl Drop for Download {
     fn drop(&mut self) {
-        if let Some(stream) = self
-            .stream
-            .take()
-            .filter(|stream| stream.has_ended || stream.body.is_end_stream())
+        // A connection with an unread rest of the body cannot be reused.
+        if let Some(stream) = self.stream.take()
+            && (stream.has_ended || stream.body.is_end_stream())
         {
             stream.lease.release();
         }
@@ -137,6 +145,7 @@ impl Drop for Download {
 
 impl Body for Download {
     type Data = Bytes;
+    // hyper looks for an HTTP/2 reset reason among the sources of this error.
     type Error = Box<dyn std::error::Error + Send + Sync>;
 
     fn poll_frame(
@@ -144,9 +153,11 @@ impl Body for Download {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let this = self.get_mut();
-        this.exchange
-            .iter_mut()
-            .for_each(|exchange| exchange.set_unread(false));
+        // hyper asks for a frame only when the client has room for it.
+        if let Some(exchange) = &mut this.exchange {
+            exchange.set_unread(false);
+        }
+
         let frame = match this.stream.as_deref_mut() {
             None => (!this.text.is_empty()).then(|| Frame::data(std::mem::take(&mut this.text))),
             Some(Stream {
@@ -155,12 +166,16 @@ impl Body for Download {
                 timer,
                 has_ended,
             }) => {
-                let timed_out = || Poll::Ready(Some(Err("the backend timed out".into())));
+                let timed_out = || Poll::Ready(Some(Err(Error::TimedOut.into())));
                 let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else {
-                    let is_over = timer
+                    let has_timed_out = timer
                         .as_mut()
                         .is_some_and(|timer| timer.poll(cx, lease.upload()).is_ready());
-                    return if is_over { timed_out() } else { Poll::Pending };
+                    return if has_timed_out {
+                        timed_out()
+                    } else {
+                        Poll::Pending
+                    };
                 };
                 if timer.as_mut().is_some_and(|timer| !timer.advance()) {
                     return timed_out();
@@ -171,19 +186,16 @@ impl Body for Download {
                     && !body.is_end_stream()
                     && body.size_hint().exact() != Some(0)
                 {
-                    return Poll::Ready(Some(Err(
-                        "the backend reset the stream before its end".into()
-                    )));
+                    return Poll::Ready(Some(Err(Error::Reset.into())));
                 }
                 frame
                     .transpose()
                     .inspect(|frame| *has_ended = frame.as_ref().is_none_or(Frame::is_trailers))?
             }
         };
-        if let Some((exchange, data)) = this
-            .exchange
-            .as_mut()
-            .zip(frame.as_ref().and_then(Frame::data_ref))
+
+        if let Some(exchange) = &mut this.exchange
+            && let Some(data) = frame.as_ref().and_then(Frame::data_ref)
         {
             exchange.bytes += data.len() as u64;
             exchange.set_unread(true);

@@ -16,26 +16,32 @@ use crate::protocol::Ports;
 #[doc(alias = "limit")]
 const TRIES_MAX: usize = 3;
 
-/// By Service and port name.
+/// The endpoints of all Services, by Service and port name.
 #[derive(Default)]
 pub(crate) struct Endpoints(RwLock<HashMap<String, Vec<(String, Arc<Group>)>>>);
 
 /// The endpoints of one port.
 #[derive(Default)]
 pub(crate) struct Group {
-    /// Each with the value of its affinity cookie, which is the same in all proxies. Sorted by
-    /// that.
+    /// The endpoints, sorted by their affinity cookie, which is the same in all proxies.
     all: Vec<(u64, SocketAddr)>,
+    /// The round-robin counter.
     turn: AtomicUsize,
     /// The seconds that a connection may wait for the Service to wake.
     wait_s: u32,
 }
 
-/// The endpoints to try for a request, in order, their number, and their group's `wait_s`.
+/// The endpoints to try for a request, in order.
 #[derive(Clone, Copy)]
-pub(crate) struct Candidates([SocketAddr; TRIES_MAX], usize, u32);
+pub(crate) struct Candidates {
+    /// Only the first `len` are valid. An array saves an allocation for each request.
+    addresses: [SocketAddr; TRIES_MAX],
+    len: usize,
+    wait_s: u32,
+}
 
 impl Endpoints {
+    /// Replaces the endpoints of a Service. Without ports, the Service is removed.
     pub(crate) fn set(&self, service: String, ports: Ports, wait_s: u32) {
         let group = |addresses: Vec<SocketAddr>| {
             let mut all: Vec<_> = addresses
@@ -49,6 +55,7 @@ impl Endpoints {
                 wait_s,
             })
         };
+
         let ports: Vec<_> = ports
             .into_iter()
             .map(|(name, addresses)| (name, group(addresses)))
@@ -61,6 +68,7 @@ impl Endpoints {
         };
     }
 
+    /// The endpoints of a target. The group is empty if the Service or its port is unknown.
     pub(crate) fn get(&self, target: &Target) -> Arc<Group> {
         let services = self.0.read();
         let port = services
@@ -74,6 +82,7 @@ fn cookie(service: &str, address: SocketAddr) -> u64 {
     hash(&format!("{service} {address}"))
 }
 
+/// A hash that is the same in all proxies and versions.
 pub(crate) fn hash(text: &str) -> u64 {
     let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
     digest
@@ -121,19 +130,18 @@ impl Group {
         let (before, after) = self
             .all
             .split_at(first.checked_rem(self.all.len()).unwrap_or(0));
-        let Candidates(addresses, len, _) = after
-            .iter()
-            .chain(before)
-            .map(|(_, address)| *address)
-            .collect();
-        Candidates(addresses, len, self.wait_s)
+        let rotated = after.iter().chain(before).map(|(_, address)| *address);
+        Candidates {
+            wait_s: self.wait_s,
+            ..rotated.collect()
+        }
     }
 }
 
 impl Candidates {
-    /// The addition to the connect timeout.
+    /// The time that is added to the connect timeout, for a Service that has to wake.
     pub(crate) fn wait(&self) -> Duration {
-        skep_clock::seconds(self.2)
+        skep_clock::seconds(self.wait_s)
     }
 }
 
@@ -145,7 +153,11 @@ impl FromIterator<SocketAddr> for Candidates {
             .zip(all)
             .map(|(slot, address)| *slot = address)
             .count();
-        Self(addresses, len, 0)
+        Self {
+            addresses,
+            len,
+            wait_s: 0,
+        }
     }
 }
 
@@ -153,6 +165,6 @@ impl Deref for Candidates {
     type Target = [SocketAddr];
 
     fn deref(&self) -> &[SocketAddr] {
-        &self.0[..self.1]
+        &self.addresses[..self.len]
     }
 }

@@ -75,6 +75,7 @@ impl Exchange {
         if let Some(record) = &mut exchange.record {
             record.set_request(head);
         }
+
         exchange.span = tracing::trace_span!(
             "ingress request",
             otel.kind = "server",
@@ -111,13 +112,13 @@ impl Exchange {
         }
     }
 
-    /// Says whether the response waits for the client, and not for the backend.
+    /// Records whether the response waits for the client, rather than for the backend.
     pub(crate) fn set_unread(&mut self, is_unread: bool) {
         let connection = &self.connection;
-        self.unread
-            .take()
-            .into_iter()
-            .for_each(|period| connection.unread.remove(period));
+        if let Some(period) = self.unread.take() {
+            connection.unread.remove(period);
+        }
+        // With HTTP/1.1, the kernel's TCP user timeout detects a client that does not read.
         self.unread = (is_unread && connection.is_http2.load(Ordering::Relaxed))
             .then(|| connection.unread.add());
     }
@@ -133,19 +134,18 @@ impl Drop for Exchange {
     fn drop(&mut self) {
         self.set_unread(false);
         let proxy = self.connection.port.proxy;
-        let took = self.started.elapsed();
+        let duration = self.started.elapsed();
         let route = self.route.as_ref().unwrap_or(&proxy.unmatched);
-        let took_us = took.as_micros().try_into().unwrap_or(0);
-        route.counters.count(self.status, took_us);
+        let duration_us = duration.as_micros().try_into().unwrap_or(0);
+        route.counters.count(self.status, duration_us);
         self.span
             .record("http.response.status_code", i64::from(self.status));
+
         if let Some(mut record) = self.record.take() {
-            (
-                record.client,
-                record.status,
-                record.bytes,
-                record.duration_us,
-            ) = (self.client, self.status, self.bytes, took_us);
+            record.client = self.client;
+            record.status = self.status;
+            record.bytes = self.bytes;
+            record.duration_us = duration_us;
             record.route.clone_from(&route.name);
             proxy.access_log.write(&route.namespace, record);
         }
@@ -154,15 +154,15 @@ impl Drop for Exchange {
 }
 
 impl Counters {
-    fn count(&self, status: u16, took_us: u64) {
+    fn count(&self, status: u16, duration_us: u64) {
         let class = self.statuses.get(usize::from(status / 100).clamp(1, 5) - 1);
-        let bucket = self
-            .durations
-            .get(DURATION_BOUNDS_MS.partition_point(|bound_ms| bound_ms * 1_000 < took_us));
+        // A request beyond the last bound has no bucket.
+        let index = DURATION_BOUNDS_MS.partition_point(|bound_ms| bound_ms * 1_000 < duration_us);
+        let bucket = self.durations.get(index);
         for counter in class.into_iter().chain(bucket) {
             counter.fetch_add(1, Ordering::Relaxed);
         }
-        self.duration_us.fetch_add(took_us, Ordering::Relaxed);
+        self.duration_us.fetch_add(duration_us, Ordering::Relaxed);
         self.is_changed.store(true, Ordering::Release);
     }
 

@@ -18,7 +18,7 @@ use crate::{headers, tls};
 /// The timeout of an ingress proxy for an authentication server. Then the response is 500.
 #[doc(alias = "limit")]
 const AUTH_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time for reading the body of its response, so that the connection can be used again.
+/// The timeout for discarding the body of its response, so that the connection can be used again.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Marks a request to a server, which may be this proxy.
@@ -58,6 +58,7 @@ pub(crate) fn pass_on(
                 .map(|value| (name.clone(), value.clone())),
         );
     }
+
     granted
         .get_all(header::SET_COOKIE)
         .iter()
@@ -76,6 +77,8 @@ pub(crate) async fn check(
         .ok()
         .flatten();
     let (response, body) = asked.ok_or(StatusCode::INTERNAL_SERVER_ERROR)?.into_parts();
+
+    // Only the status and the headers matter, so the request does not wait for the body.
     tokio::spawn(tokio::time::timeout(DISCARD_TIMEOUT, body.discard()));
     let copies = |name: HeaderName| {
         response
@@ -84,14 +87,17 @@ pub(crate) async fn check(
             .iter()
             .map(move |value| (name.clone(), value.clone()))
     };
+
     let mut refusal = match (response.status, &auth.sign_in) {
         (status, _) if status.is_success() => return Ok(response.headers),
         (StatusCode::UNAUTHORIZED, Some(url)) => {
             Local::redirect(302, routed.original.expand(url, &head.headers))
         }
         (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => status.into(),
+        // As in nginx, any other status is a failure of the server.
         _ => return Err(StatusCode::INTERNAL_SERVER_ERROR.into()),
     };
+
     refusal.headers.extend(
         [header::WWW_AUTHENTICATE, header::SET_COOKIE]
             .into_iter()
@@ -100,6 +106,7 @@ pub(crate) async fn check(
     Err(refusal)
 }
 
+/// Sends the authentication request. `None` on any failure.
 async fn ask(
     auth: &ExternalAuth,
     routed: &Routed<'_>,
@@ -112,13 +119,13 @@ async fn ask(
         ..routed.original
     };
     let expand = |template| original.expand(template, &request.headers);
-    if request
-        .headers
-        .get(SENT_FROM.0)
-        .is_some_and(|sender| sender == SENT_FROM.1)
-    {
+
+    // The authentication URL leads back to an Ingress that has it, which would loop forever.
+    let sender = request.headers.get(SENT_FROM.0);
+    if sender.is_some_and(|sender| sender == SENT_FROM.1) {
         return None;
     }
+
     let host = auth.host.as_deref().unwrap_or(original.host);
     let (dial, endpoints): (Dial, Candidates) = match &route.part.auth_target {
         Some(target) => (
@@ -131,20 +138,20 @@ async fn ask(
             } else {
                 None
             };
+            let dial = Dial {
+                tls,
+                ..Dial::default()
+            };
+            let namespace = route.part.namespace();
             (
-                Dial {
-                    tls,
-                    ..Dial::default()
-                },
-                routed
-                    .proxy
-                    .names
-                    .resolve(route.part.namespace(), host, auth.port)
-                    .await,
+                dial,
+                routed.proxy.names.resolve(namespace, host, auth.port).await,
             )
         }
     };
+
     let mut headers = request.headers.clone();
+    // The server gets neither the body nor an upgrade.
     for name in [
         header::CONTENT_LENGTH,
         header::CONNECTION,
@@ -153,7 +160,8 @@ async fn ask(
     ] {
         headers.remove(name);
     }
-    // Some servers prefer these to the ones below.
+
+    // Some servers prefer these headers to the ones set below, so a client must not send them.
     let others = [
         "x-forwarded-uri",
         "x-forwarded-method",
@@ -165,6 +173,7 @@ async fn ask(
         others.contains(&name.as_str().replace('_', "-").as_str())
     });
     let redirect = expand(auth.request_redirect.as_deref().unwrap_or("$request_uri"))?;
+
     for (name, value) in [
         ("host", host),
         SENT_FROM,
@@ -178,16 +187,19 @@ async fn ask(
     ] {
         headers.insert(name, value.try_into().ok()?);
     }
+
     let method = if auth.method.is_empty() {
         Method::GET
     } else {
         auth.method.parse().ok()?
     };
+
     let head = Head {
         method,
         uri: expand(&auth.target)?.parse().ok()?,
         headers,
     };
+
     let sent = routed
         .pool
         .send(&head, Upload::Empty, &endpoints, &dial)
@@ -201,10 +213,12 @@ async fn ask(
 /// Verifies a server by the node's CAs.
 fn public_tls(host: &str) -> Option<Tls> {
     let name = host.trim_matches(['[', ']']).to_owned();
+    // The ID is derived from the name, so only requests for the same server share connections.
     let digest = ring::digest::digest(&ring::digest::SHA256, name.as_bytes());
     let [first, second, ..] = digest.as_ref().as_chunks().0 else {
         return None;
     };
+
     // No part has the ID 0.
     let id = [0, u64::from_be_bytes(*first), u64::from_be_bytes(*second)];
     let config = tls::client_config(&BackendTls {

@@ -53,7 +53,17 @@ pub(crate) struct Routed<'a> {
     pub(crate) normal_target: &'a str,
 }
 
-/// A response of the proxy itself.
+/// The endpoints that a request goes to: those of the rule's backend, or of its canary.
+struct Backend<'a> {
+    group: Arc<Group>,
+    /// The position of the endpoint that the request's affinity cookie names.
+    sticky: Option<usize>,
+    /// The target whose protocol and TLS settings apply, and its part.
+    target: &'a Target,
+    route: &'a Compiled<State>,
+}
+
+/// A response that the proxy generates itself.
 pub(crate) struct Local {
     pub(crate) status: StatusCode,
     pub(crate) headers: Vec<(header::HeaderName, HeaderValue)>,
@@ -99,6 +109,7 @@ impl Local {
     }
 }
 
+/// Handles one request. Every failure becomes a response.
 pub(crate) async fn answer(
     request: Request<Incoming>,
     connection: Arc<Connection>,
@@ -120,16 +131,21 @@ pub(crate) async fn answer(
         tokio::spawn(relay(client, backend, exchange));
         return Ok(response);
     }
+
+    // The proxy is draining. An HTTP/2 client learns that from GOAWAY instead.
     if !is_http2 && exchange.connection.port.is_closed() {
         response
             .headers_mut()
             .insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
+
     exchange.set_unread(true);
+    // The request is counted and logged when its body has been sent.
     response.body_mut().exchange = Some(exchange);
     Ok(response)
 }
 
+/// Normalizes a request, finds its rule, serves it, and applies the response filters.
 async fn route(
     head: &mut http::request::Parts,
     body: Incoming,
@@ -145,12 +161,14 @@ async fn route(
     if headers::has_other_coding(&head.headers) {
         return Err(StatusCode::NOT_IMPLEMENTED.into());
     }
+
     headers::clean(&mut head.headers);
     let sender = headers::describe_sender(&mut head.headers, connection);
     let proxy = connection.port.proxy;
     let (matched, gateway) = {
         let (open, matched) = proxy.tables.route(connection, &host, head).await?;
-        // The listener has got a validation, or another CA, since the handshake.
+        // Client validation may have been enabled, or its CA changed, since the handshake. 421
+        // makes the client reconnect.
         let required = open
             .validation()
             .map(|index| open.compiled.state.tls.frontend(Some(index))?.fingerprint());
@@ -163,6 +181,7 @@ async fn route(
         }
         (matched, open.compiled)
     };
+
     exchange.client = sender.address;
     exchange.set_route(&matched.compiled().state.route);
     let restored = received.map(|received| {
@@ -176,6 +195,7 @@ async fn route(
     } else {
         uri.path().into()
     };
+
     let method = head.method.clone();
     let original = Variables {
         method: method.as_str(),
@@ -187,6 +207,7 @@ async fn route(
         path: &path,
         client: Some(sender.address),
     };
+
     let pool = &exchange.connection.port.worker.pool;
     let routed = Routed {
         proxy,
@@ -196,6 +217,7 @@ async fn route(
         original,
         normal_target,
     };
+
     let is_head = head.method == Method::HEAD;
     let origin = head.headers.get(header::ORIGIN).cloned();
     let own = Origin {
@@ -203,6 +225,7 @@ async fn route(
         host: &host,
         port: sender.port,
     };
+
     let served = routed.serve(head, body, own, exchange, upgrade);
     let mut response = served
         .await
@@ -231,6 +254,8 @@ impl Routed<'_> {
             .matched
             .policy()
             .and_then(|policy| policy.hash_by.as_ref());
+
+        // The key is computed before filters change the request.
         let key = hash_by
             .and_then(|template| self.original.expand(template, &head.headers))
             .map(|text| hash(&text));
@@ -238,9 +263,12 @@ impl Routed<'_> {
             .matched
             .rewrite(head, &self.original)
             .or_else(|| self.matched.filter_request(head, own));
+
+        // A filter has answered, for example with a redirect.
         if let Some(response) = answer {
             return Ok(response.map(|()| Download::default()));
         }
+
         let cookies = access::authenticate(self, head, is_allowed).await?;
         let mut response = self.forward(head, body, key, exchange, upgrade).await?;
         for cookie in cookies {
@@ -261,12 +289,14 @@ impl Routed<'_> {
             .headers
             .get(header::CONTENT_TYPE)
             .is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
+
         // gRPC clients take 503 for UNAVAILABLE, which a GRPCRoute promises.
         let invalid = if is_grpc {
             StatusCode::SERVICE_UNAVAILABLE
         } else {
             StatusCode::INTERNAL_SERVER_ERROR
         };
+
         let target = self.matched.target().ok_or(invalid)?;
         let policy = self.matched.policy();
 
@@ -276,6 +306,7 @@ impl Routed<'_> {
             is_http2,
             policy.and_then(|policy| policy.body_bytes_max),
         )?;
+
         // Before the endpoints are chosen, which may change meanwhile. nginx streams gRPC too.
         let streams = upload.is_end_stream() || target.http2;
         if !streams && policy.is_some_and(|policy| policy.buffers_requests) {
@@ -288,16 +319,25 @@ impl Routed<'_> {
             ))
             .await?;
         }
-        let (group, sticky, (target, route)) = self.choose(target, &head.headers);
+
+        let Backend {
+            group,
+            sticky,
+            target,
+            route,
+        } = self.choose(target, &head.headers);
         let mut dial = Dial::of(target, route, &self.gateway.state).ok_or(invalid)?;
         if group.is_empty() {
             return Err(StatusCode::SERVICE_UNAVAILABLE.into());
         }
-        let client = head
+
+        let client_upgrade = head
             .extensions
             .remove::<OnUpgrade>()
             .filter(|_| head.headers.contains_key(header::UPGRADE));
-        dial.http2 &= client.is_none();
+
+        // An upgrade needs HTTP/1.1, and only HTTP/1.1 can carry a raw query.
+        dial.http2 &= client_upgrade.is_none();
         dial.raw_query = head.extensions.remove().filter(|_| !dial.http2);
         exchange.send_span(&mut head.headers);
         let head = Head {
@@ -305,14 +345,17 @@ impl Routed<'_> {
             uri: take(&mut head.uri),
             headers: take(&mut head.headers),
         };
+
         let endpoints = group.next(sticky.or_else(|| group.position_of_key(key?)));
+        // A gRPC stream may be idle for any time.
         upload.set_may_pause(is_grpc && is_http2 && dial.http2);
         // If this future is dropped, so is the client's body.
         let sent_whole = upload.abort_on_drop();
-        self.matched
-            .mirrors()
-            .filter(|_| client.is_none())
-            .for_each(|target| self.mirror(target, &head, &upload));
+        if client_upgrade.is_none() {
+            for target in self.matched.mirrors() {
+                self.mirror(target, &head, &upload);
+            }
+        }
 
         let pauses = policy
             .map(|policy| [policy.send_timeout, policy.read_timeout])
@@ -325,18 +368,18 @@ impl Routed<'_> {
             }),
             sent => sent.map(Some),
         });
-        let (mut response, mut lease) =
-            sent.await
-                .ok_or(StatusCode::GATEWAY_TIMEOUT)?
-                .map_err(|error| {
-                    tracing::debug!(
-                        service = target.service,
-                        endpoints = ?&*endpoints,
-                        ?error,
-                        "backend request failed"
-                    );
-                    upload.failure().unwrap_or(StatusCode::BAD_GATEWAY)
-                })?;
+        let sent = sent.await.ok_or(StatusCode::GATEWAY_TIMEOUT)?;
+        let (mut response, mut lease) = sent.map_err(|error| {
+            tracing::debug!(
+                service = target.service,
+                endpoints = ?&*endpoints,
+                ?error,
+                "backend request failed"
+            );
+            // The cause may be the client's body, and then the backend is not to blame.
+            upload.failure().unwrap_or(StatusCode::BAD_GATEWAY)
+        })?;
+
         exchange.set_endpoint(lease.endpoint());
         lease.hold(sent_whole);
         *response.version_mut() = Version::default();
@@ -346,67 +389,80 @@ impl Routed<'_> {
             &self.original,
             &head.headers,
         );
+
+        // The client gets a new cookie if it had none, or if its endpoint has failed.
         if sticky.is_none() || endpoints.first() != Some(&lease.endpoint()) {
             self.set_affinity(response.headers_mut(), || group.cookie(lease.endpoint()));
         }
+
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             *upgrade = Some([
-                client.ok_or(StatusCode::BAD_GATEWAY)?,
+                client_upgrade.ok_or(StatusCode::BAD_GATEWAY)?,
                 hyper::upgrade::on(&mut response),
             ]);
             lease.detach();
             return Ok(response.map(|_| Download::default()));
         }
+
         headers::remove_hop_by_hop(response.headers_mut());
-        timer.iter_mut().for_each(|timer| _ = timer.advance());
+        if let Some(timer) = &mut timer {
+            timer.advance();
+        }
         Ok(response.map(|body| Download::stream(body, lease, timer)))
     }
 
-    /// The endpoints of the target or of its canary, the position of the one with the request's
-    /// affinity cookie, and the target that says how to connect, with its part.
-    fn choose<'a>(
-        &'a self,
-        target: &'a Target,
-        headers: &HeaderMap,
-    ) -> (Arc<Group>, Option<usize>, (&'a Target, &'a Compiled<State>)) {
+    /// Chooses between the target and its canary.
+    fn choose<'a>(&'a self, target: &'a Target, headers: &HeaderMap) -> Backend<'a> {
         let affinity = self
             .matched
             .policy()
             .and_then(|policy| policy.affinity.as_ref());
         let cookie = affinity.and_then(|it| {
-            u64::from_str_radix(std::str::from_utf8(cookie(headers, &it.name)?).ok()?, 16).ok()
+            let text = std::str::from_utf8(cookie(headers, &it.name)?).ok()?;
+            u64::from_str_radix(text, 16).ok()
         });
-        let find = |target, protocol| {
+        let backend = |target: &'a Target, route: &'a Compiled<State>| {
             let group = self.proxy.endpoints.get(target);
             let sticky = cookie.and_then(|cookie| group.position(cookie));
-            (group, sticky, protocol)
-        };
-        let main = find(target, (target, &**self.matched.compiled()));
-        let Some((canary, route, choice)) = self.matched.canary(headers) else {
-            return main;
-        };
-        // In ingress-nginx, a canary has the protocol of the main Ingress.
-        let canary = find(
-            canary,
-            if canary.tls.is_some() || (canary.http2 && target.tls.is_none()) {
-                (canary, route)
-            } else {
-                main.2
-            },
-        );
-        let is_for_canary = match choice {
-            CanaryChoice::Forced(is_chosen) => is_chosen,
-            CanaryChoice::Weighted(is_chosen) => {
-                main.1.is_none() && (is_chosen || canary.1.is_some())
+            Backend {
+                group,
+                sticky,
+                target,
+                route,
             }
         };
-        if is_for_canary && !canary.0.is_empty() {
+
+        let main = backend(target, self.matched.compiled());
+        let Some((canary_target, canary_route, choice)) = self.matched.canary(headers) else {
+            return main;
+        };
+        let mut canary = backend(canary_target, canary_route);
+
+        // As in ingress-nginx, a canary has the protocol of the main Ingress, unless it sets TLS or
+        // HTTP/2 itself. It never drops the main Ingress's TLS.
+        let has_own_protocol =
+            canary_target.tls.is_some() || (canary_target.http2 && target.tls.is_none());
+        if !has_own_protocol {
+            canary.target = main.target;
+            canary.route = main.route;
+        }
+
+        let is_for_canary = match choice {
+            CanaryChoice::Forced(is_chosen) => is_chosen,
+            // An affinity cookie overrides the weight, in both directions.
+            CanaryChoice::Weighted(is_chosen) => {
+                main.sticky.is_none() && (is_chosen || canary.sticky.is_some())
+            }
+        };
+
+        if is_for_canary && !canary.group.is_empty() {
             canary
         } else {
             main
         }
     }
 
+    /// Adds the affinity cookie to a response, if the policy has one.
     fn set_affinity(&self, headers: &mut HeaderMap, cookie: impl FnOnce() -> Option<u64>) {
         let Some(affinity) = self
             .matched
@@ -415,6 +471,7 @@ impl Routed<'_> {
         else {
             return;
         };
+
         let name = &affinity.name;
         let path = affinity
             .path
@@ -426,12 +483,14 @@ impl Routed<'_> {
         } else {
             ""
         };
+
         let text = |cookie| {
             format!(
                 "{name}={cookie:016x}; Path={path}; HttpOnly{}{secure}",
                 affinity.attributes
             )
         };
+
         if let Some(Ok(value)) = cookie().map(text).map(HeaderValue::try_from) {
             headers.append(header::SET_COOKIE, value);
         }
@@ -445,6 +504,7 @@ impl Routed<'_> {
         let Some(room) = route.state.route.mirrors.take(MIRRORS_MAX / 4) else {
             return skep_https::count_refusal("ingress mirrors", "full");
         };
+
         let Some(dial) = Dial::of(target, route, &self.gateway.state) else {
             return;
         };
@@ -466,7 +526,7 @@ impl Routed<'_> {
     }
 }
 
-/// Joins the two connections of a WebSocket.
+/// Copies between the two sides of an upgraded connection, such as a WebSocket.
 async fn relay(client: OnUpgrade, backend: OnUpgrade, exchange: Box<Exchange>) {
     let joined = async {
         let (client, backend) = tokio::try_join!(client, backend).map_err(std::io::Error::other)?;
@@ -476,13 +536,8 @@ async fn relay(client: OnUpgrade, backend: OnUpgrade, exchange: Box<Exchange>) {
         )
         .await
     };
-    if let Some(Err(error)) = exchange
-        .connection
-        .handle
-        .closing()
-        .run_until_cancelled(joined)
-        .await
-    {
+    let closing = exchange.connection.handle.closing();
+    if let Some(Err(error)) = closing.run_until_cancelled(joined).await {
         tracing::debug!(%error, "WebSocket failed");
     }
 }

@@ -60,17 +60,20 @@ pub fn stop(dir: &Path) -> io::Result<()> {
 /// `dir` is not writable.
 pub(crate) fn register(dir: &Path) -> io::Result<(Predecessors, UnixListener)> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    Ok((
-        connect(dir)?,
-        UnixListener::bind(dir.join(format!("{}.sock", std::process::id())))?,
-    ))
+
+    // Connect before binding, or the proxy would find itself.
+    let predecessors = connect(dir)?;
+    let listener = UnixListener::bind(dir.join(format!("{}.sock", std::process::id())))?;
+    Ok((predecessors, listener))
 }
 
+/// Connects to all proxies that have a socket in `dir`.
 pub(crate) fn connect(dir: &Path) -> io::Result<Predecessors> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Predecessors::default()),
         entries => entries?,
     };
+
     let mut running = Vec::new();
     for entry in entries {
         let path = entry?.path();
@@ -80,13 +83,14 @@ pub(crate) fn connect(dir: &Path) -> io::Result<Predecessors> {
         {
             match skep_handover::connect(&path) {
                 Ok(Some(stream)) => running.push((path, stream)),
+                // The socket's proxy has exited or is draining.
                 Ok(None) => drop(fs::remove_file(path)),
                 Err(error) => {
                     tracing::warn!(
                         %error,
                         path = %path.display(),
                         "failed to reach a running ingress proxy"
-                    )
+                    );
                 }
             }
         }
@@ -95,7 +99,8 @@ pub(crate) fn connect(dir: &Path) -> io::Result<Predecessors> {
 }
 
 impl Predecessors {
-    /// Gets their sockets, and the paths of those that fail. They keep accepting. Blocks.
+    /// Receives the predecessors' listening sockets, on which they keep accepting. Also returns the
+    /// paths of the predecessors that failed. Blocks.
     pub(crate) fn take(&self) -> (Listening, Vec<PathBuf>) {
         let mut sockets = Vec::new();
         let mut failed = Vec::new();
@@ -107,10 +112,8 @@ impl Predecessors {
                     .map(|(path, stream)| (path, scope.spawn(|| receive(stream)))),
             );
             for (path, thread) in threads {
-                match thread
-                    .join()
-                    .unwrap_or_else(|_| Err(io::ErrorKind::InvalidData.into()))
-                {
+                let joined = thread.join();
+                match joined.unwrap_or_else(|_| Err(io::ErrorKind::InvalidData.into())) {
                     Ok(received) => sockets.extend(received),
                     Err(error) => {
                         tracing::warn!(%error, "the running ingress proxy failed to hand over");
@@ -122,14 +125,14 @@ impl Predecessors {
         (sockets, failed)
     }
 
-    /// Tells them to finish their connections, and to exit.
+    /// Tells the predecessors to finish their connections, and to exit.
     pub(crate) fn drain(self) {
         for (_, mut stream) in self.0 {
             let _exited = stream.write_all(&DRAIN);
         }
     }
 
-    /// Their processes, except those in other PID namespaces.
+    /// The predecessors' processes, except those in other PID namespaces.
     pub(crate) fn processes(&self) -> Vec<Former> {
         let former = |(path, stream): &(PathBuf, _)| {
             Some(Former {
@@ -142,12 +145,12 @@ impl Predecessors {
 }
 
 impl Former {
-    /// Whether it has not begun to drain.
+    /// Whether the proxy still listens on its Unix socket, which it closes when it begins to drain.
     pub(crate) fn listens(&self) -> bool {
         !matches!(skep_handover::connect(&self.path), Ok(None))
     }
 
-    /// Blocks until its ports are free.
+    /// Kills the proxy, and blocks until its ports are free.
     pub(crate) fn kill(&self) {
         let pid = self.process.id();
         tracing::warn!(pid, "a former ingress proxy hangs; killing it");
@@ -156,7 +159,7 @@ impl Former {
         }
     }
 
-    /// After [`DRAIN`], kills it if it does not drain or exit in time, as long as the caller runs.
+    /// Starts a thread that kills the proxy if it does not drain or exit in time after [`DRAIN`].
     pub(crate) fn supervise(self) {
         let _refused = std::thread::Builder::new().spawn(move || {
             self.ensure_draining();
@@ -182,10 +185,8 @@ fn receive(mut stream: &UnixStream) -> io::Result<Listening> {
     let (fds, rest) = receive_sockets::<1>(stream, NAMES)?;
     let mut line = String::new();
     BufReader::new(rest.take(NAMES_BYTES_MAX)).read_line(&mut line)?;
-    Ok(serde_json::from_str::<Vec<Socket>>(&line)?
-        .into_iter()
-        .zip(fds.into_iter().flatten())
-        .collect())
+    let names: Vec<Socket> = serde_json::from_str(&line)?;
+    Ok(names.into_iter().zip(fds.into_iter().flatten()).collect())
 }
 
 /// Answers a successor or [`stop`]. Returns whether the proxy must drain. Blocks.
@@ -196,6 +197,7 @@ pub(crate) fn answer(mut stream: &UnixStream, sockets: impl Fn() -> Listening) -
     stream.set_nonblocking(false)?;
     loop {
         let mut tag = [0];
+        // A successor that exits before `DRAIN` has failed, so this proxy keeps serving.
         if stream.read(&mut tag)? == 0 || tag != TAKE {
             return Ok(tag == DRAIN);
         }

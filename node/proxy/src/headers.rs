@@ -47,22 +47,27 @@ pub(crate) fn to_origin_form(head: &mut Parts) -> Option<Authority> {
         (None, Some(host), None) => Authority::try_from(host.as_bytes()).ok()?,
         // As from the health checks of load balancers. Only rules without a host match.
         (None, None, _) if head.version == Version::HTTP_10 => Authority::from_static("_"),
+        // A proxy and its backend could disagree about a missing or repeated `Host`.
         _ => return None,
     };
+
     if head.uri.authority().is_some() || !head.headers.contains_key(header::HOST) {
         head.headers
             .insert(header::HOST, authority.as_str().try_into().ok()?);
     }
+
     match (normalize(head.uri.path())?, head.uri.query()) {
+        // The usual case: the URI is already normal, and in origin form.
         (Cow::Borrowed(_), _) if head.uri.authority().is_none() => {}
         (path, None) => head.uri = path.parse::<PathAndQuery>().ok()?.into(),
         (path, Some(query)) => {
             head.uri = format!("{path}?{query}")
                 .parse::<PathAndQuery>()
                 .ok()?
-                .into()
+                .into();
         }
     }
+
     // `@` ends userinfo before the host.
     let is_host = authority.host().len() <= HOST_BYTES_MAX && !authority.as_str().contains('@');
     (head.method != Method::CONNECT && is_host).then_some(authority)
@@ -93,16 +98,19 @@ pub(crate) fn clean(headers: &mut HeaderMap) {
     let takes_trailers = has(&header::TE, "trailers");
     let host = headers.get(header::HOST).cloned();
     remove_hop_by_hop(headers);
-    // hyper has answered it.
+
+    // hyper answers `Expect` itself, and the trailers of requests are dropped.
     headers.remove(header::EXPECT);
     headers.remove(header::TRAILER);
     if let Some(host) = host.filter(|_| !headers.contains_key(header::HOST)) {
         headers.insert(header::HOST, host);
     }
+
     if is_websocket {
         headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
     }
+
     if takes_trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }
@@ -119,30 +127,37 @@ pub(crate) fn clean(headers: &mut HeaderMap) {
     }
 }
 
-/// Tells the backend about the client. Only a trusted proxy is believed.
+/// Sets the headers that tell the backend about the client. Incoming ones count only if they come
+/// from a trusted proxy.
 pub(crate) fn describe_sender(headers: &mut HeaderMap, connection: &Connection) -> Sender {
     let scheme = if connection.server_name.is_some() {
         "https"
     } else {
         "http"
     };
+
     let mut sender = Sender {
         address: connection.peer,
         scheme,
         port: connection.port.socket.port,
     };
-    let [mut chain, mut real_ip] = [connection.peer_text.clone(), connection.peer_text.clone()];
+
+    let mut chain = connection.peer_text.clone();
+    let mut real_ip = connection.peer_text.clone();
     let mut port = connection.port.number.clone();
     if connection.has_trusted_headers() {
-        chain = believe(headers, connection, &mut sender).unwrap_or(chain);
-        (real_ip, port) = (address(sender.address), sender.port.into());
+        chain = read_forwarded(headers, connection, &mut sender).unwrap_or(chain);
+        real_ip = address(sender.address);
+        port = sender.port.into();
     }
-    // Load balancers pass on those that they do not set.
+
+    // Even a trusted load balancer passes on the client's values of headers that it does not set.
     remove_if(headers, is_claim);
     headers.reserve(5);
     if let Some(host) = headers.get(header::HOST).cloned() {
         headers.insert(&FORWARDED_HOST, host);
     }
+
     headers.insert(&FORWARDED_FOR, chain);
     headers.insert(&REAL_IP, real_ip);
     headers.insert(&FORWARDED_PORT, port);
@@ -159,7 +174,7 @@ pub(crate) fn describe_sender(headers: &mut HeaderMap, connection: &Connection) 
     sender
 }
 
-/// Whether a backend may take a header for the proxy's statement, or for its own proxy setting. CGI
+/// Whether a backend would trust a header as set by the proxy, or use it as `HTTP_PROXY`. CGI
 /// does not tell `_` from `-`.
 fn is_claim(name: &HeaderName) -> bool {
     let name = if name.as_str().contains('_') {
@@ -176,7 +191,7 @@ fn is_claim(name: &HeaderName) -> bool {
 }
 
 /// Reads a trusted proxy's headers. Returns the new value of `X-Forwarded-For`.
-fn believe(
+fn read_forwarded(
     headers: &HeaderMap,
     connection: &Connection,
     sender: &mut Sender,
@@ -186,17 +201,21 @@ fn believe(
         .into_iter()
         .find(|(known, _)| Some(*known) == scheme)
     {
-        let told = words(headers, &FORWARDED_PORT)
+        let reported_port = words(headers, &FORWARDED_PORT)
             .last()
             .and_then(|port| port.parse().ok());
-        (sender.scheme, sender.port) = (scheme, told.unwrap_or(port));
+        sender.scheme = scheme;
+        sender.port = reported_port.unwrap_or(port);
     }
-    // The client is the last address that is not a trusted proxy. It has written all before that.
+
+    // The client is the last address that is not a trusted proxy. The entries before it come from
+    // the client, and may be forged.
     let lists = headers.get_all(&FORWARDED_FOR).iter().rev();
     let hops = lists
         .flat_map(|list| list.as_bytes().rsplit(|byte| *byte == b','))
         .take(HOPS_MAX);
     let mut chain = vec![connection.peer.to_string()];
+
     for hop in hops.map_while(|hop| parse_hop(std::str::from_utf8(hop.trim_ascii()).ok()?)) {
         sender.address = hop;
         chain.insert(0, hop.to_string());
@@ -207,7 +226,7 @@ fn believe(
     chain.join(", ").try_into().ok()
 }
 
-/// Some load balancers add the port.
+/// Parses an entry of `X-Forwarded-For`. Some load balancers add the port.
 fn parse_hop(text: &str) -> Option<IpAddr> {
     let with_port = || {
         text.parse::<std::net::SocketAddr>()
@@ -222,12 +241,14 @@ fn parse_hop(text: &str) -> Option<IpAddr> {
 
 /// Removes the headers that apply to one connection (RFC 9110, 7.6.1).
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    // Most messages have none of them, and then one pass over the names is all the work.
     let mut has_others = false;
     let mut has_connection = false;
     for name in headers.keys() {
         has_connection |= name == header::CONNECTION;
         has_others |= is_hop_by_hop(name);
     }
+
     if has_connection {
         let named = words(headers, &header::CONNECTION)
             .filter(|word| !word.eq_ignore_ascii_case("keep-alive"));
@@ -239,6 +260,7 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
         }
         headers.remove(header::CONNECTION);
     }
+
     if has_others {
         // The length of a chunked message is not in its header (RFC 9112, 6.3).
         if headers.contains_key(header::TRANSFER_ENCODING) {

@@ -49,6 +49,7 @@ impl Received {
                     .map(|value| (to.clone(), value.clone())),
             );
         }
+
         if let Some(protocol) = head.headers.get(header::UPGRADE)
             && UPGRADES
                 .iter()
@@ -62,13 +63,15 @@ impl Received {
                 (header::CONNECTION, upgrade),
             ]);
         }
+
         Self {
             uri: head.uri.clone(),
             headers,
         }
     }
 
-    /// Completes a routed request.
+    /// Puts the saved parts back into a routed request, and adds the headers that ingress-nginx
+    /// adds.
     pub(crate) fn restore(self, head: &mut Parts, scheme: &'static str, policy: Option<&Policy>) {
         // Signatures cover the spelling of a path. Without dot segments, it decodes to the path
         // that was matched.
@@ -81,6 +84,7 @@ impl Received {
         {
             head.uri = target.clone().into();
         }
+
         let headers = &mut head.headers;
         let drops_underscores = policy.is_some_and(|policy| policy.drops_underscores);
         let is_own = |name: &str| {
@@ -89,22 +93,26 @@ impl Received {
                 "x-scheme" | "x-original-forwarded-for" | "x-original-forwarded-host"
             )
         };
+
         // CGI does not tell `_` from `-`.
         remove_if(headers, |name| match name.as_str() {
             name if name.contains('_') => drops_underscores || is_own(&name.replace('_', "-")),
             name => is_own(name),
         });
         headers.extend(self.headers);
+
         for name in &SCHEMES {
             headers.insert(name, HeaderValue::from_static(scheme));
         }
+        // The client's own ID is kept, so that a request can be followed through several proxies.
         if headers.get(&REQUEST_ID).is_none_or(HeaderValue::is_empty) {
             headers.insert(&REQUEST_ID, request_id());
         }
     }
 }
 
-/// No client needs such escapes, and a backend that routes before it decodes would misread them.
+/// Whether a path percent-encodes a letter or a digit. No client needs such escapes, and a backend
+/// that routes before it decodes would misread them.
 fn escapes_alphanumeric(path: &str) -> bool {
     let mut bytes = path
         .split('%')
@@ -148,6 +156,7 @@ pub(crate) fn rewrite(
         let (from, to) = rewrites.location.as_ref()?;
         Some(variables.expand(to, request)? + old.strip_prefix(&variables.expand(from, request)?)?)
     };
+
     let cookie = |old: &str| {
         // Each applies once, so that the header cannot grow much.
         let mut path = rewrites.cookie_path.as_ref();
@@ -172,6 +181,7 @@ pub(crate) fn rewrite(
         );
         Some(format!("{pair};{}", attributes.join(";")))
     };
+
     let set = |value: &mut HeaderValue, change: &dyn Fn(&str) -> Option<String>| {
         if let Some(Ok(new)) = value
             .to_str()
@@ -182,12 +192,13 @@ pub(crate) fn rewrite(
             *value = new;
         }
     };
-    headers
-        .get_mut(header::LOCATION)
-        .into_iter()
-        .for_each(|value| set(value, &location));
-    headers
-        .iter_mut()
-        .filter(|(name, _)| *name == header::SET_COOKIE)
-        .for_each(|(_, value)| set(value, &cookie));
+
+    if let Some(value) = headers.get_mut(header::LOCATION) {
+        set(value, &location);
+    }
+    for (name, value) in headers.iter_mut() {
+        if name == header::SET_COOKIE {
+            set(value, &cookie);
+        }
+    }
 }

@@ -9,6 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const JOINED_BYTES_MAX: usize = 1_024;
 
+/// A stream that turns a short vectored write into a plain one.
 pub(crate) struct Joined<S>(pub(crate) S);
 
 impl<S: AsyncRead + Unpin> AsyncRead for Joined<S> {

@@ -15,7 +15,7 @@ use skep_ingress_annotations::Limits;
 #[doc(alias = "limit")]
 const CLIENTS_MAX: usize = 1 << 16;
 
-/// `None` is for all clients that find the map full.
+/// The key `None` is shared by all clients that arrive while the map is full.
 type Clients = Mutex<HashMap<Option<Source>, Client>>;
 
 #[derive(Default)]
@@ -25,8 +25,8 @@ pub(crate) struct Limiter(Arc<Clients>);
 pub(crate) struct InProgress(Arc<Clients>, Option<Source>);
 
 struct Client {
-    /// For the limits per second and per minute: when the requests so far are paid for.
-    paid: [Instant; 2],
+    /// The theoretical arrival times of the algorithm, for the limits per second and per minute.
+    arrival: [Instant; 2],
     in_progress: u32,
 }
 
@@ -49,47 +49,54 @@ impl Limiter {
             exempt,
             ..
         } = limits;
-        if per_second | per_minute | concurrent == 0
-            || exempt.iter().any(|range| range.contains(&client))
-        {
+        let is_unlimited = *per_second == 0 && *per_minute == 0 && *concurrent == 0;
+        if is_unlimited || exempt.iter().any(|range| range.contains(&client)) {
             return Ok(None);
         }
+
         let now = now();
         let mut clients = self.0.lock();
         let key = Some(client.into())
             .filter(|source| clients.len() < CLIENTS_MAX || clients.contains_key(&Some(*source)));
         let client = clients.entry(key).or_insert(Client {
-            paid: [now; 2],
+            arrival: [now; 2],
             in_progress: 0,
         });
-        let mut paid = client.paid;
-        for (paid, (period, rate)) in paid.iter_mut().zip([(1, *per_second), (60, *per_minute)]) {
+
+        // Work on a copy, so that a refused request counts against neither limit.
+        let mut arrival = client.arrival;
+        for (arrival, (period, rate)) in arrival
+            .iter_mut()
+            .zip([(1, *per_second), (60, *per_minute)])
+        {
             let period = Duration::from_secs(period);
-            let Some(cost) = period.checked_div(rate) else {
+            // A rate of 0 means no limit.
+            let Some(interval) = period.checked_div(rate) else {
                 continue;
             };
-            if paid.duration_since(now) > period.saturating_mul(*burst_multiplier) {
+            if arrival.duration_since(now) > period.saturating_mul(*burst_multiplier) {
                 return Err(Exceeded);
             }
-            *paid = now.max(*paid).plus(cost);
+            *arrival = now.max(*arrival).plus(interval);
         }
+
         if *concurrent > 0 && client.in_progress >= *concurrent {
             return Err(Exceeded);
         }
         *client = Client {
-            paid,
+            arrival,
             in_progress: client.in_progress + 1,
         };
         Ok(Some(InProgress(Arc::clone(&self.0), key)))
     }
 
-    /// Forgets the clients that are like new ones.
+    /// Removes the clients that have no request in progress, and their full burst back.
     pub(crate) fn sweep(&self) {
         let mut clients = self.0.lock();
         if clients.capacity() > 0 {
             let now = Instant::now();
             clients.retain(|_, client| {
-                client.in_progress > 0 || client.paid.iter().any(|paid| *paid > now)
+                client.in_progress > 0 || client.arrival.iter().any(|arrival| *arrival > now)
             });
             let len = clients.len();
             clients.shrink_to(len * 4);

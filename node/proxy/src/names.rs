@@ -34,7 +34,7 @@ type Found = Vec<(IpAddr, bool)>;
 
 pub(crate) struct Names {
     cluster: RwLock<HashSet<ClusterAddress>>,
-    /// Each lookup blocks a thread.
+    /// Bounds the lookups, each of which blocks a thread.
     lookups: FairPool,
     /// By namespace and name, so that no namespace waits in the queue of another. A lookup outlives
     /// the requests that wait for it.
@@ -69,6 +69,7 @@ impl Names {
                 task.map(Result::unwrap_or_default).boxed().shared(),
             )
         };
+
         let found = self
             .known
             .lock()
@@ -79,9 +80,9 @@ impl Names {
         let found = found.await;
         let all = found
             .iter()
-            .map(|(ip, is_own)| (SocketAddr::new(*ip, port), *is_own));
+            .map(|(ip, is_host_local)| (SocketAddr::new(*ip, port), *is_host_local));
         let allowed: Candidates = all
-            .filter_map(|(to, is_own)| self.allows(to, is_own).then_some(to))
+            .filter_map(|(to, is_host_local)| self.allows(to, is_host_local).then_some(to))
             .collect();
         if allowed.is_empty() && !found.is_empty() {
             skep_https::count_refusal("ingress lookups", "internal");
@@ -95,21 +96,24 @@ impl Names {
         allowed
     }
 
+    /// Removes the cached lookups that have expired.
     pub(crate) fn sweep(&self) {
         self.known.lock().retain(|_, (since, found)| {
             let found = found.clone().now_or_never();
+            // A lookup in progress stays.
             found.is_none_or(|found| {
-                since.elapsed()
-                    < if found.is_empty() {
-                        FAILED_NAME_TTL
-                    } else {
-                        NAME_TTL
-                    }
+                let ttl = if found.is_empty() {
+                    FAILED_NAME_TTL
+                } else {
+                    NAME_TTL
+                };
+                since.elapsed() < ttl
             })
         });
     }
 
-    fn allows(&self, to: SocketAddr, is_own: bool) -> bool {
+    /// Whether a destination is outside the cluster, or one of its public Ingresses.
+    fn allows(&self, to: SocketAddr, is_host_local: bool) -> bool {
         let cluster = self.cluster.read();
         let is_in = |kind: fn(IpNet) -> ClusterAddress| {
             std::iter::successors(Some(IpNet::from(to.ip())), IpNet::supernet)
@@ -117,7 +121,7 @@ impl Names {
         };
         let is_node_port = cluster.contains(&ClusterAddress::NodePort(to.port()))
             && (is_private(to.ip()) || is_in(ClusterAddress::NodeSubnet));
-        let is_inside = is_own || is_node_port || is_in(ClusterAddress::Range);
+        let is_inside = is_host_local || is_node_port || is_in(ClusterAddress::Range);
         is_remote(to.ip()) && (!is_inside || cluster.contains(&ClusterAddress::Ingress(to)))
     }
 }
@@ -134,18 +138,19 @@ async fn look_up(pool: FairPool, [namespace, name]: [String; 2]) -> Found {
         .take(ADDRESSES_MAX);
     found
         .map(|address| address.ip().to_canonical())
-        .map(|ip| (ip, is_own(ip)))
+        .map(|ip| (ip, is_host_local(ip)))
         .collect()
 }
 
-/// The kernel reaches a local address from that same address. Nothing is sent.
-fn is_own(ip: IpAddr) -> bool {
+/// Whether this node has an address: the kernel then picks it as the source too. Sends nothing.
+fn is_host_local(ip: IpAddr) -> bool {
     let any: IpAddr = if ip.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
     let Ok(socket) = UdpSocket::bind((any, 0)) else {
+        // Fail closed: an address that cannot be checked is not used.
         return true;
     };
     socket
@@ -154,7 +159,7 @@ fn is_own(ip: IpAddr) -> bool {
         .is_ok_and(|source| source.ip() == ip)
 }
 
-/// RFC 1918, RFC 6598 and RFC 4193.
+/// Whether an address is private according to RFC 1918, RFC 6598 or RFC 4193.
 fn is_private(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => {
@@ -164,8 +169,8 @@ fn is_private(address: IpAddr) -> bool {
     }
 }
 
-/// A tenant must not reach the node's local servers or a cloud's metadata, as with an
-/// EndpointSlice.
+/// Whether an address is routable unicast. A tenant must not reach the node's local servers or a
+/// cloud's metadata, as with an EndpointSlice.
 fn is_remote(address: IpAddr) -> bool {
     let is_link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),
@@ -215,7 +220,7 @@ mod tests {
         }
         names.set(ranges[0], false);
         assert_eq!(names.resolve("a", "203.0.113.127", 80).await.len(), 1);
-        assert!(is_own(Ipv4Addr::LOCALHOST.into()));
+        assert!(is_host_local(Ipv4Addr::LOCALHOST.into()));
     }
 
     #[tokio::test]

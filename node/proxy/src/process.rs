@@ -32,8 +32,8 @@ pub struct Process {
     child: Child,
     input: BufWriter<ChildStdin>,
     output: FramedRead<ChildStdout, LinesCodec>,
-    /// Until the first [`Process::sync`].
-    processes: Option<Vec<Former>>,
+    /// The proxies that this one replaces, until the first [`Process::sync`].
+    predecessors: Option<Vec<Former>>,
 }
 
 /// Whether the binary was started by [`Process::start`], and must call
@@ -50,7 +50,7 @@ impl Process {
     /// # Errors
     /// The process cannot be started.
     pub async fn start(options: &Options) -> io::Result<Self> {
-        let processes = Some(handover::connect(&options.dir)?.processes());
+        let predecessors = Some(handover::connect(&options.dir)?.processes());
         let mut command = skep_handover::own_binary(NAME);
         // Libraries warn about what any client can send.
         let filter = format!(
@@ -64,8 +64,9 @@ impl Process {
             child,
             input: BufWriter::new(input),
             output,
-            processes,
+            predecessors,
         };
+
         process.send(options).await?;
         Ok(process)
     }
@@ -100,11 +101,13 @@ impl Process {
     /// # Errors
     /// The proxy has exited, or hangs.
     pub async fn sync(&mut self, former: Report) -> io::Result<Synced> {
-        let Some(processes) = self.processes.take() else {
+        let Some(predecessors) = self.predecessors.take() else {
             return self.call(&Message::Sync(former)).await;
         };
         let failed: Vec<PathBuf> = self.call(&Message::Take).await?;
-        let (hung, replaced): (Vec<_>, _) = processes
+        // A predecessor that failed to hand over and still listens holds the ports. It must end
+        // before the new proxy can bind them.
+        let (hung, replaced): (Vec<_>, _) = predecessors
             .into_iter()
             .partition(|it| failed.contains(&it.path) && it.listens());
         tokio::task::spawn_blocking(move || hung.iter().for_each(Former::kill)).await?;

@@ -88,19 +88,20 @@ pub enum SetAside {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
     Change(Input),
-    /// Gets an optional [`SetAside`].
+    /// The response is an optional [`SetAside`].
     Flush,
-    /// Takes the predecessors' sockets for the first `Sync`. Gets the paths of those that failed.
+    /// Takes the predecessors' sockets for the first `Sync`. The response lists the paths of the
+    /// predecessors that failed.
     Take,
-    /// Gets [`Synced`].
+    /// The response is [`Synced`].
     Sync(Report),
-    /// Gets [`Stats`].
+    /// The response is [`Stats`].
     Stats,
-    /// Gets an optional [`Trace`](skep_httproute::Trace).
+    /// The response is an optional [`Trace`](skep_httproute::Trace).
     Trace(TraceRequest),
 }
 
-/// All earlier changes are in effect.
+/// The state of the sockets after all earlier changes have taken effect.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Synced {
     /// The listening sockets.
@@ -123,9 +124,9 @@ pub struct Stats {
 /// The finished requests of a part.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RouteStats {
-    /// By the first digit of the status, from 1 to 5.
+    /// The number of requests by status class, from 1xx to 5xx.
     pub statuses: [u64; 5],
-    /// By the first of [`DURATION_BOUNDS_MS`] that they did not exceed.
+    /// The number of requests in each bucket of [`DURATION_BOUNDS_MS`], not cumulative.
     pub durations: [u64; DURATION_BOUNDS_MS.len()],
     /// The sum of their durations.
     pub duration_us: u64,

@@ -40,7 +40,7 @@ pub(crate) struct Masker {
 pub(crate) struct Unescaped<S> {
     stream: S,
     unwritten: Bytes,
-    /// The bytes of hyper that are still to be dropped.
+    /// How many more of the bytes that hyper writes are dropped, because `unwritten` replaces them.
     replaced: usize,
 }
 
@@ -56,6 +56,7 @@ impl RawQuery {
 impl Masker {
     /// Masks the request line at the start of `bytes`, unless a request is in progress.
     pub(crate) fn mask(&self, bytes: &mut [u8], finished: u64) {
+        // While a request is in progress, the bytes may be its body, which must stay as it is.
         if self.parsed.load(Ordering::Relaxed) == finished
             && let Some((start, query)) = unusual_query(bytes)
         {
@@ -65,7 +66,8 @@ impl Masker {
         }
     }
 
-    /// Call it for each request, before hyper reads on.
+    /// Restores a masked query, in escaped form. Must be called for each request, before hyper
+    /// reads the next one.
     pub(crate) fn unmask<B>(&self, request: &mut Request<B>) {
         self.parsed.fetch_add(1, Ordering::Relaxed);
         let is_own =
@@ -140,12 +142,15 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Unescaped<S> {
         if *replaced == 0 {
             return Pin::new(stream).poll_write_vectored(cx, slices);
         }
+
         while !unwritten.is_empty() {
             match ready!(Pin::new(&mut *stream).poll_write(cx, unwritten))? {
                 0 => return Poll::Ready(Ok(0)),
                 len => unwritten.advance(len),
             }
         }
+
+        // Report the escaped bytes as written.
         let len = slices
             .iter()
             .map(|slice| slice.len())

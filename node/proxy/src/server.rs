@@ -26,12 +26,13 @@ use crate::{confine, tls, trace};
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3_600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Follows the daemon.
+/// Applies the daemon's messages to the proxy.
 struct Server {
     proxy: &'static Proxy,
     sockets: Arc<Mutex<Sockets>>,
-    /// Until the first [`Message::Sync`].
+    /// The proxies that this one replaces, until the first [`Message::Sync`].
     predecessors: Option<Predecessors>,
+    /// The predecessors' sockets, between [`Message::Take`] and the first [`Message::Sync`].
     inherited: Listening,
     /// The requests in progress of each namespace that has a part.
     namespaces: HashMap<String, Weak<Count>>,
@@ -65,10 +66,11 @@ fn run() -> io::Result<()> {
         traces,
         service: NAME,
     };
+
     skep_telemetry::init(&log).map_err(io::Error::other)?;
     skep_supervisor::install_panic_hook();
 
-    // All that needs privileges, or the host's files.
+    // Everything that needs privileges or the host's files happens before `confine`.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .thread_name(NAME)
         .enable_all()
@@ -80,15 +82,16 @@ fn run() -> io::Result<()> {
 
     let sockets = Arc::new(Mutex::new(Sockets::new(proxy, addresses)));
     let done = CancellationToken::new();
-    let (inherited, namespaces, set_aside) = Default::default();
+
     let server = Server {
         proxy,
         sockets: Arc::clone(&sockets),
         predecessors: Some(predecessors),
-        inherited,
-        namespaces,
-        set_aside,
+        inherited: Listening::new(),
+        namespaces: HashMap::new(),
+        set_aside: None,
     };
+
     let orphaned = done.clone();
     runtime.spawn_blocking(move || server.follow(&orphaned));
     runtime.spawn(async {
@@ -97,14 +100,14 @@ fn run() -> io::Result<()> {
             proxy.sweep();
         }
     });
+
     successors.set_nonblocking(true)?;
     let served = runtime.block_on(async {
-        done.run_until_cancelled(answer_successors(
-            UnixListener::from_std(successors)?,
-            &sockets,
-            &done,
-        ))
-        .await;
+        let successors = UnixListener::from_std(successors)?;
+        done.run_until_cancelled(answer_successors(successors, &sockets, &done))
+            .await;
+
+        // Drain: stop accepting, and wait for the open connections.
         sockets.lock().close();
         proxy.open.close();
         let _unfinished = tokio::time::timeout(DRAIN_TIMEOUT, proxy.open.wait()).await;
@@ -122,11 +125,9 @@ async fn answer_successors(
     done: &CancellationToken,
 ) {
     loop {
-        let Ok(stream) = listener
-            .accept()
-            .await
-            .and_then(|(stream, _)| stream.into_std())
-        else {
+        let accepted = listener.accept().await;
+        let Ok(stream) = accepted.and_then(|(stream, _)| stream.into_std()) else {
+            // An error such as EMFILE would repeat at once.
             tokio::time::sleep(SWEEP_INTERVAL).await;
             continue;
         };
@@ -151,17 +152,17 @@ impl Server {
         for message in lines.map_while(|line| serde_json::from_str(&line).ok()) {
             match message {
                 Message::Change(Input::Part(name, Some(part))) => {
-                    self.set_aside = self.insert(name, *part)
+                    self.set_aside = self.insert(name, *part);
                 }
                 Message::Change(Input::Part(name, None)) => self.remove(&name),
                 Message::Change(Input::Endpoints(service, ports)) => {
-                    self.proxy.endpoints.set(service, ports, 0)
+                    self.proxy.endpoints.set(service, ports, 0);
                 }
                 Message::Change(Input::Frontends(service, ports, wait_s)) => {
                     self.proxy.endpoints.set(service, ports, wait_s);
                 }
                 Message::Change(Input::Address(address, is_used)) => {
-                    self.proxy.names.set(address, is_used)
+                    self.proxy.names.set(address, is_used);
                 }
                 Message::Flush => respond(&self.set_aside.take()),
                 Message::Take => {
@@ -178,12 +179,16 @@ impl Server {
                 Message::Trace(request) => respond(&self.trace(&request)),
             }
         }
+
+        // Without a first `Sync` there are no sockets, so there is nothing to keep serving.
         if self.predecessors.is_some() {
             done.cancel();
         }
     }
 
+    /// Compiles a part and serves it. Returns why it is not served, if it is not.
     fn insert(&mut self, name: String, part: Part) -> Option<SetAside> {
+        // A new version of a part keeps the counters and limits of the previous one.
         let current = self.proxy.routes.lock().get(&name).cloned();
         let route = current.unwrap_or_else(|| {
             let slot = self
@@ -198,9 +203,12 @@ impl Server {
             let state = State::new(&part, Arc::clone(&route));
             Compiled::new(part, state)
         };
+
+        // A tenant wrote the part, so a panic must fail only this part.
         let Ok(compiled) = skep_supervisor::catch(compile).map(Arc::new) else {
             return Some(SetAside::Failed);
         };
+
         if let Some(problem) = compiled.problems.first() {
             tracing::warn!(
                 secret = name,
@@ -209,6 +217,7 @@ impl Server {
                 "ignoring a part of the routes"
             );
         }
+
         self.proxy
             .tables
             .change(|table| table.insert(&name, Arc::clone(&compiled)));
@@ -226,6 +235,7 @@ impl Server {
         let inherited = std::mem::take(&mut self.inherited);
         let mut sockets = self.sockets.lock();
         let is_complete = sockets.ensure(inherited, former);
+        // Only now, so that some process accepts on each socket at all times.
         predecessors.drain();
         Synced {
             report: sockets.report(),

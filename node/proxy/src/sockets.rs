@@ -62,9 +62,9 @@ impl Port {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        self.ports
-            .iter()
-            .for_each(|(port, _)| port.is_closed.store(true, Ordering::Relaxed));
+        for (port, _) in &self.ports {
+            port.is_closed.store(true, Ordering::Relaxed);
+        }
     }
 }
 
@@ -74,6 +74,7 @@ impl Sockets {
             proxy,
             addresses,
             open: BTreeMap::new(),
+            // The process ID makes successive proxies start at different ports.
             turn: std::process::id() as usize,
         }
     }
@@ -87,6 +88,8 @@ impl Sockets {
         let mut adopted = adopted.collect::<BTreeMap<_, _>>();
         let wanted = self.proxy.tables.read().sockets();
         self.open.retain(|(socket, _), _| wanted.contains(socket));
+
+        // Services still lead to the former ports, so no other Gateway may get them.
         let mut taken: HashSet<SocketAddr> = former.values().flatten().copied().collect();
         for (socket, &ip) in wanted
             .iter()
@@ -102,12 +105,13 @@ impl Sockets {
                 .flatten()
                 .find(|it| it.ip() == ip);
             let previous = previous.filter(|it| PROXY_PORTS.contains(&it.port()));
+            // Prefer the predecessor's socket, then the former port, then any free port.
             let tcp = adopted.remove(&key).or_else(|| listen(*previous?).ok());
             let tcp = tcp.map_or_else(|| listen_anew(ip, &mut self.turn, &mut taken), Ok);
             match tcp.and_then(|tcp| Open::new(self.proxy, socket, tcp)) {
                 Ok(open) => drop(self.open.insert(key, open)),
                 Err(error) => {
-                    tracing::warn!(%socket, %ip, %error, "failed to listen for a Gateway; retrying")
+                    tracing::warn!(%socket, %ip, %error, "failed to listen for a Gateway; retrying");
                 }
             }
         }
@@ -134,7 +138,7 @@ impl Sockets {
             .collect()
     }
 
-    /// Closes all sockets for good.
+    /// Closes all sockets permanently.
     pub(crate) fn close(&mut self) {
         self.addresses.clear();
         self.open.clear();
@@ -143,7 +147,7 @@ impl Sockets {
 
 impl Open {
     fn new(proxy: &'static Proxy, socket: &Socket, tcp: TcpListener) -> io::Result<Self> {
-        // Connections inherit it.
+        // Accepted connections inherit the timeout.
         sockopt::set_tcp_user_timeout(
             &tcp,
             SEND_TIMEOUT.as_millis().try_into().unwrap_or(u32::MAX),
@@ -165,6 +169,7 @@ impl Open {
             let accepting = proxy.open.spawn(accept::accept(own, Arc::clone(&port)));
             Ok((port, AbortOnDropHandle::new(accepting)))
         };
+
         Ok(Self {
             address: tcp.local_addr()?,
             ports: proxy.workers.iter().map(start).collect::<io::Result<_>>()?,
@@ -187,12 +192,14 @@ fn listen_anew(
     let addresses = ports
         .inspect(|_| *turn += 1)
         .map(|port| SocketAddr::new(ip, port));
+
     for address in addresses.filter(|address| taken.insert(*address)) {
         match listen(address) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             result => return result,
         }
     }
+
     tracing::warn!(
         %ip,
         ports = ?PROXY_PORTS,
@@ -207,6 +214,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     } else {
         TcpSocket::new_v6()
     }?;
+    // Connections of a former proxy may still use the port, or be in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)?.into_std()

@@ -41,10 +41,14 @@ const THREADS: PoolLimits = PoolLimits {
     tenant_waiters: usize::MAX,
 };
 
-/// Bytes and files.
-type Amount = [u64; 2];
+/// Disk usage, or a limit for it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Amount {
+    bytes: u64,
+    files: u64,
+}
 
-/// The room for all bodies.
+/// The disk budget and the threads that all buffered bodies share.
 pub(crate) struct Spools {
     usage: Mutex<Usage>,
     files_max: u64,
@@ -54,11 +58,12 @@ pub(crate) struct Spools {
 #[derive(Default)]
 struct Usage {
     total: Amount,
-    /// Only those that have a file.
+    /// Only the accounts that have a file.
     accounts: HashMap<Account, Amount>,
 }
 
-/// Each body is charged to one of each. So one client cannot use up the room of a namespace.
+/// Each body is charged to its namespace and to its client, so that one client cannot use up a
+/// namespace's budget.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Account {
     Namespace(Arc<str>),
@@ -72,12 +77,12 @@ pub(crate) struct Spool {
     client: Source,
     /// Whether the body can be streamed instead. Then it leaves room for those that cannot.
     is_optional: bool,
-    /// Only blocking threads lock it.
+    /// The file, once the body needs one. Only blocking threads lock it.
     stored: Option<Arc<Mutex<Stored>>>,
     stored_len: u64,
     /// The bytes after those in the file.
     tail: Arc<Vec<u8>>,
-    /// With its offset.
+    /// The read in progress, with its offset.
     reading: Option<(u64, BoxFuture<'static, io::Result<Vec<u8>>>)>,
 }
 
@@ -89,7 +94,7 @@ struct Stored {
     reserved: Amount,
 }
 
-/// Why a spool takes no more.
+/// Why a spool cannot take more data.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Full {
     #[error("the request body is too large to be buffered")]
@@ -116,16 +121,15 @@ impl Spools {
         client: Source,
         is_optional: bool,
     ) -> Spool {
-        let (stored, stored_len, tail, reading) = Default::default();
         Spool {
             spools: self,
             namespace: namespace.into(),
             client,
             is_optional,
-            stored,
-            stored_len,
-            tail,
-            reading,
+            stored: None,
+            stored_len: 0,
+            tail: Arc::default(),
+            reading: None,
         }
     }
 }
@@ -135,7 +139,7 @@ impl Spool {
         self.stored_len + self.tail.len() as u64
     }
 
-    /// Appends `data`, also if it then fails.
+    /// Appends `data`. After an error it is still in memory, so the body can be streamed.
     pub(crate) async fn push(&mut self, data: Bytes) -> Result<(), Full> {
         Arc::make_mut(&mut self.tail).extend_from_slice(&{ data });
         if self.tail.len() > MEMORY_BYTES_MAX {
@@ -164,6 +168,8 @@ impl Spool {
             let mut bytes = vec![0; len];
             file.read_exact_at(&mut bytes, offset).map(|()| bytes)
         };
+
+        // A retry starts again at 0, and then the pending read is for the wrong offset.
         let reading = self
             .reading
             .take()
@@ -189,12 +195,14 @@ impl Spool {
             spools,
             accounts,
             file: None,
-            reserved: [0; 2],
+            reserved: Amount::default(),
         };
+
         let stored = Arc::clone(
             self.stored
                 .get_or_insert_with(|| Arc::new(Mutex::new(empty()))),
         );
+
         // A task, because a future that its connection stops polling would keep its permit.
         let task = tokio::spawn(async move {
             let permit = spools
@@ -218,10 +226,8 @@ impl Spool {
 impl Drop for Spool {
     fn drop(&mut self) {
         // Closing a large file takes a while.
-        if let Some((stored, runtime)) = self
-            .stored
-            .take()
-            .zip(tokio::runtime::Handle::try_current().ok())
+        if let Some(stored) = self.stored.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             runtime.spawn_blocking(move || drop(stored));
         }
@@ -231,24 +237,33 @@ impl Drop for Spool {
 impl Stored {
     fn write(&mut self, bytes: &[u8], offset: u64, is_optional: bool) -> Result<(), Full> {
         let disk = rustix::fs::statvfs(BODY_DIR).map_err(io::Error::from)?;
-        let [used, free] = [disk.f_blocks.saturating_sub(disk.f_bfree), disk.f_bavail]
-            .map(|it| it * disk.f_frsize);
-        let more = [bytes.len() as u64, u64::from(self.reserved[1] == 0)];
-        {
-            let mut usage = self.spools.usage.lock();
-            let max = [
-                room(used + free, free + usage.total[0]),
-                self.spools.files_max,
-            ];
-            if !usage.take(&self.accounts, more, max, is_optional) {
-                return Err(if offset + more[0] > max[0] / CLIENT_DIVISOR {
-                    Full::Size
-                } else {
-                    Full::Budget
-                });
-            }
+        let used = disk.f_blocks.saturating_sub(disk.f_bfree) * disk.f_frsize;
+        let free = disk.f_bavail * disk.f_frsize;
+        let more = Amount {
+            bytes: bytes.len() as u64,
+            // The first write also pays for the file.
+            files: u64::from(self.reserved.files == 0),
+        };
+
+        let mut usage = self.spools.usage.lock();
+        let max = Amount {
+            bytes: room(used + free, free + usage.total.bytes),
+            files: self.spools.files_max,
+        };
+
+        if !usage.take(&self.accounts, more, max, is_optional) {
+            // A retry is pointless if the body would not fit even without any others.
+            let can_never_fit = offset + more.bytes > max.bytes / CLIENT_DIVISOR;
+            return Err(if can_never_fit {
+                Full::Size
+            } else {
+                Full::Budget
+            });
         }
-        self.reserved = [0, 1].map(|it| self.reserved[it] + more[it]);
+
+        drop(usage);
+        self.reserved = self.reserved.plus(more);
+
         let file = self
             .file
             .take()
@@ -259,6 +274,7 @@ impl Stored {
 
 impl Drop for Stored {
     fn drop(&mut self) {
+        // Close the file first, so that its blocks are free before its budget is.
         self.file = None;
         self.spools
             .usage
@@ -273,6 +289,22 @@ fn room(size: u64, free: u64) -> u64 {
     free.saturating_sub(size / 6)
         .max(free / 16)
         .min(DISK_BYTES_MAX)
+}
+
+impl Amount {
+    fn plus(self, other: Self) -> Self {
+        Self {
+            bytes: self.bytes + other.bytes,
+            files: self.files + other.files,
+        }
+    }
+
+    fn minus(self, other: Self) -> Self {
+        Self {
+            bytes: self.bytes - other.bytes,
+            files: self.files - other.files,
+        }
+    }
 }
 
 impl Usage {
@@ -291,27 +323,30 @@ impl Usage {
             .all(|(account, divisor)| {
                 let own = self.accounts.get(account).copied().unwrap_or_default();
                 let divisor = if is_optional { 2 * divisor } else { divisor };
-                let share = |it: usize| max[it].saturating_sub(self.total[it] - own[it]) / divisor;
-                (0..2).all(|it| more[it] == 0 || own[it] + more[it] <= share(it))
+                let others = self.total.minus(own);
+                let fits = |of: fn(Amount) -> u64| {
+                    let share = of(max).saturating_sub(of(others)) / divisor;
+                    of(more) == 0 || of(own) + of(more) <= share
+                };
+                fits(|it| it.bytes) && fits(|it| it.files)
             });
         if fits {
-            self.change(accounts, |amount| [0, 1].map(|it| amount[it] + more[it]));
+            self.change(accounts, |amount| amount.plus(more));
         }
         fits
     }
 
     fn release(&mut self, accounts: &[Account; 2], reserved: Amount) {
-        self.change(accounts, |amount| {
-            [0, 1].map(|it| amount[it] - reserved[it])
-        });
+        self.change(accounts, |amount| amount.minus(reserved));
     }
 
     fn change(&mut self, accounts: &[Account; 2], change: impl Fn(Amount) -> Amount) {
         self.total = change(self.total);
         for account in accounts {
             let own = change(self.accounts.remove(account).unwrap_or_default());
-            self.accounts
-                .extend((own != [0; 2]).then(|| (account.clone(), own)));
+            if own != Amount::default() {
+                self.accounts.insert(account.clone(), own);
+            }
         }
     }
 }
@@ -328,19 +363,20 @@ mod tests {
                 Account::Client(std::net::IpAddr::from([192, 0, 2, host]).into()),
             ]
         };
-        for max in [[60, 1_000], [1_000, 60]] {
+        let amount = |bytes, files| Amount { bytes, files };
+        for max in [amount(60, 1_000), amount(1_000, 60)] {
             let mut usage = Usage::default();
             let fill = |sender| {
                 (0..100)
-                    .filter(|_| usage.take(&accounts(sender), [1, 1], max, false))
+                    .filter(|_| usage.take(&accounts(sender), amount(1, 1), max, false))
                     .count()
             };
             assert_eq!(
                 [("a", 1), ("b", 1), ("a", 2), ("a", 3), ("b", 3)].map(fill),
                 [20, 0, 10, 0, 10]
             );
-            usage.release(&accounts(("b", 3)), [10; 2]);
-            assert_eq!((usage.total, usage.accounts.len()), ([30; 2], 3));
+            usage.release(&accounts(("b", 3)), amount(10, 10));
+            assert_eq!((usage.total, usage.accounts.len()), (amount(30, 30), 3));
         }
     }
 

@@ -79,22 +79,24 @@ pub(crate) struct Route {
     pub(crate) mirrors: Arc<Count>,
 }
 
-/// The number of things in progress.
+/// The number of requests, connections or mirrors in progress.
 #[derive(Default)]
 pub(crate) struct Count(AtomicUsize);
 
 /// One of a [`Count`], until it is dropped.
 pub(crate) struct Counted(Arc<Count>);
 
-/// The room for one request or forwarded connection.
+/// The slot of one request or forwarded connection, which is released on drop.
 pub(crate) struct Admission {
     _source: Permit,
     route: Arc<Route>,
 }
 
-/// Why there is no room.
-pub(crate) enum Crowded {
+/// Which limit on requests in progress was reached.
+pub(crate) enum Overload {
+    /// The limit of the client, or of the whole proxy.
     Source(Refusal),
+    /// The limit of the route, or of its namespace.
     Route,
 }
 
@@ -124,38 +126,43 @@ impl Proxy {
         })
     }
 
-    /// So that neither a client nor a backend that hangs takes the room of all others.
+    /// Admits a request. The limits keep one client, or one backend that hangs, from using all
+    /// slots.
     pub(crate) fn admit(
         &self,
         client: std::net::IpAddr,
         route: &Arc<Route>,
-    ) -> Result<Admission, Crowded> {
+    ) -> Result<Admission, Overload> {
         let source = self
             .requests
             .take(&Account::Source(client.into()), 1)
-            .map_err(Crowded::Source)?;
+            .map_err(Overload::Source)?;
         let [own, shared] = route
             .in_progress()
             .map(|count| count.fetch_add(1, Ordering::Relaxed));
+
+        // Created before the check, so that dropping it undoes the increments.
         let admission = Admission {
             _source: source,
             route: Arc::clone(route),
         };
+
         if own >= self.requests_max / 2 || shared >= self.requests_max / 4 * 3 {
             skep_https::count_refusal("ingress requests", "route");
-            return Err(Crowded::Route);
+            return Err(Overload::Route);
         }
         Ok(admission)
     }
 
     /// Expires idle state.
     pub(crate) fn sweep(&self) {
-        self.workers.iter().for_each(|worker| worker.pool.sweep());
+        for worker in &self.workers {
+            worker.pool.sweep();
+        }
         self.names.sweep();
-        self.routes
-            .lock()
-            .values()
-            .for_each(|route| route.limiter.sweep());
+        for route in self.routes.lock().values() {
+            route.limiter.sweep();
+        }
     }
 }
 
@@ -187,7 +194,7 @@ impl Route {
         }
     }
 
-    /// Its own requests, and those of its namespace.
+    /// The counters of requests in progress: the route's, and its namespace's.
     fn in_progress(&self) -> [&AtomicUsize; 2] {
         [&self.requests, &self.namespace_requests.0]
     }
@@ -195,10 +202,9 @@ impl Route {
 
 impl Drop for Admission {
     fn drop(&mut self) {
-        self.route
-            .in_progress()
-            .iter()
-            .for_each(|count| _ = count.fetch_sub(1, Ordering::Relaxed));
+        for count in self.route.in_progress() {
+            count.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }
 
@@ -207,6 +213,7 @@ impl Count {
         self.0.load(Ordering::Relaxed)
     }
 
+    /// Increments the count, unless it has reached `max`.
     pub(crate) fn take(self: &Arc<Self>, max: usize) -> Option<Counted> {
         let previous = self.0.fetch_add(1, Ordering::Relaxed);
         let counted = Counted(Arc::clone(self));

@@ -26,6 +26,7 @@ const MATCH_WAITERS_MAX: usize = 1_024;
 pub(crate) struct Tables {
     copies: [RwLock<Table<State>>; 2],
     active: AtomicUsize,
+    /// The threads for lookups that are too expensive for a worker.
     slow: FairPool,
 }
 
@@ -61,6 +62,7 @@ impl Tables {
             let mut table = self.copies[index].write();
             skep_supervisor::fail_stop("ingress routes", || change(&mut table));
         };
+        // Change the idle copy, switch the readers to it, then change the other one.
         let former = self.active.load(Ordering::Acquire);
         apply(1 - former);
         self.active.store(1 - former, Ordering::Release);
@@ -86,6 +88,7 @@ impl Tables {
             )?;
             Ok((open.clone(), matched))
         };
+
         let mut found = find(connection, host, head, WORKER_STEPS);
         if let Err(Unrouted::Exhausted(namespace)) = &found {
             let permit = self.slow.acquire(namespace).await.map_err(|_| {
@@ -98,6 +101,7 @@ impl Tables {
             let slow = permit.run(move || find(&connection, &host, &head, MATCH_STEPS_MAX));
             found = slow.await.ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
         }
+
         found.map_err(|unrouted| match unrouted {
             Unrouted::Status(status) => status.into(),
             Unrouted::Exhausted(_) => {

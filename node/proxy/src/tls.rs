@@ -29,7 +29,7 @@ static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
     Arc::new(roots)
 });
 
-/// The last resort for Ingresses. No client trusts it, so each process has its own.
+/// The fallback certificate for Ingresses. No client trusts it, so each process has its own.
 pub(crate) static SELF_SIGNED: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
     let mut params = rcgen::CertificateParams::new(["ingress.local".to_owned()]).ok()?;
     params.distinguished_name.push(
@@ -72,7 +72,7 @@ pub(crate) struct ClientCertificate {
     pub(crate) subject: Option<HeaderValue>,
 }
 
-/// Reads the node's CA certificates, while the proxy can.
+/// Reads the node's CA certificates. Must be called before the proxy is confined.
 pub(crate) fn load_system_roots() {
     LazyLock::force(&SYSTEM_ROOTS);
 }
@@ -128,6 +128,8 @@ impl Frontend {
                     WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&PROVIDER))
                         .build()
                         .ok()?;
+                // An optional validation lets any handshake pass. `verify_client` then checks the
+                // chain with the strict verifier, and the backend gets the result.
                 let used = if *is_optional {
                     Arc::new(AnyClient(Arc::clone(&strict)))
                 } else {
@@ -143,9 +145,11 @@ impl Frontend {
                 )
             }
         };
+
         let mut config = builder.with_cert_resolver(Arc::new(Chosen(None)));
-        (config.ticketer, config.session_storage) =
-            (Ticketer::new().ok()?, Arc::new(NoServerSessionStorage {}));
+        // Sessions are resumed only from tickets, which need no memory for each client.
+        config.ticketer = Ticketer::new().ok()?;
+        config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 1;
         Some(Self {
             config,
@@ -192,15 +196,12 @@ impl Frontend {
                     .verify_client_cert(own, others, UnixTime::now())
                     .is_ok() =>
             {
-                (
-                    "SUCCESS",
-                    parse_x509_certificate(own)
-                        .ok()
-                        .and_then(|(_, parsed)| subject(&parsed)),
-                )
+                let parsed = parse_x509_certificate(own).ok();
+                ("SUCCESS", parsed.and_then(|(_, parsed)| subject(&parsed)))
             }
             Some(_) => ("FAILED", None),
         };
+
         Some(ClientCertificate {
             validation: *validation,
             verdict: HeaderValue::from_static(verdict),
@@ -225,16 +226,11 @@ fn subject(certificate: &x509_parser::certificate::X509Certificate<'_>) -> Optio
                 .into_iter()
                 .chain([c])
         };
-        pairs.push(format!(
-            "{kind}={}",
-            attribute
-                .as_str()
-                .ok()?
-                .chars()
-                .flat_map(escape)
-                .collect::<String>()
-        ));
+        let value: String = attribute.as_str().ok()?.chars().flat_map(escape).collect();
+        pairs.push(format!("{kind}={value}"));
     }
+
+    // RFC 4514 lists the last attribute first.
     pairs.reverse();
     HeaderValue::try_from(pairs.join(",")).ok()
 }
@@ -247,6 +243,7 @@ pub(crate) fn client_config(wanted: &BackendTls) -> Option<Arc<ClientConfig>> {
         subject_alt_names,
     } = wanted;
     let mut config = if hostname.is_empty() {
+        // Without a host name there is nothing to verify the certificate against.
         Arc::unwrap_or_clone(skep_https::insecure_client())
     } else if subject_alt_names.is_empty() && !ca.is_empty() {
         skep_https::client(ca.as_bytes(), None).ok()?
@@ -270,11 +267,13 @@ pub(crate) fn client_config(wanted: &BackendTls) -> Option<Arc<ClientConfig>> {
             .with_custom_certificate_verifier(verifier)
             .with_no_client_auth()
     };
+
     // Gateways with different client certificates share these settings.
     config.resumption = Resumption::disabled();
     Some(Arc::new(config))
 }
 
+/// Presents the certificate that was already chosen from the ClientHello.
 #[derive(Debug)]
 struct Chosen(Option<Arc<CertifiedKey>>);
 
@@ -356,7 +355,7 @@ impl ServerCertVerifier for AltNames {
     ) -> Result<ServerCertVerified, Error> {
         use CertificateError::{BadEncoding, NotValidForName, NotValidForNameContext};
 
-        // The name is checked after the chain.
+        // webpki checks the name after the chain, so a name error means that the chain is valid.
         match self
             .webpki
             .verify_server_cert(certificate, intermediates, name, ocsp, now)
@@ -366,6 +365,7 @@ impl ServerCertVerifier for AltNames {
             | Err(Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => {}
             Err(error) => return Err(error),
         }
+
         let parsed = ParsedCertificate::try_from(certificate)?;
         let (_, x509) = parse_x509_certificate(certificate).map_err(|_| BadEncoding)?;
         let own = x509.subject_alternative_name().map_err(|_| BadEncoding)?;
@@ -385,6 +385,7 @@ impl ServerCertVerifier for AltNames {
                     _ => false,
                 }),
         };
+
         self.names
             .iter()
             .any(has)

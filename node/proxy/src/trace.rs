@@ -1,4 +1,4 @@
-//! Says what would happen to a request, for `skep net explain`.
+//! Simulates the handling of a request, for `skep net explain`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,13 +24,15 @@ struct Tracer<'a> {
     trace: Trace,
 }
 
-/// The answer's `object` is the name of the part.
+/// Lists the decisions for a request without sending it. The answer's `object` is the name of the
+/// part.
 pub(crate) fn trace(proxy: &Proxy, socket: &Socket, request: &TraceRequest) -> Trace {
     let mut tracer = Tracer {
         proxy,
         socket,
         trace: Trace::default(),
     };
+
     if let Err(local) = tracer.follow(request) {
         let location = local
             .headers
@@ -54,6 +56,7 @@ impl Tracer<'_> {
         self.trace.decisions.push(decision.into());
     }
 
+    /// Mirrors the steps of `forward::route`. The error is the proxy's own response.
     fn follow(&mut self, request: &TraceRequest) -> Result<(), Local> {
         let (mut head, ()) = Request::get(&request.url)
             .body(())
@@ -71,6 +74,7 @@ impl Tracer<'_> {
         } else {
             ("http", "https")
         };
+
         if head.uri.scheme_str() == Some(other) {
             self.note(format!(
                 "port {} expects {scheme}, not {other}",
@@ -78,6 +82,7 @@ impl Tracer<'_> {
             ));
             return Ok(());
         }
+
         let authority = headers::to_origin_form(&mut head).ok_or(StatusCode::BAD_REQUEST)?;
         let host = headers::host(&authority);
         let uri = head.uri.clone();
@@ -87,6 +92,7 @@ impl Tracer<'_> {
         } else {
             &*host
         };
+
         if has_tls && !self.handshake(name, &head)? {
             return Ok(());
         }
@@ -119,12 +125,14 @@ impl Tracer<'_> {
         } else {
             format!("rule for {}", paths.join(", "))
         };
+
         self.set_match(&matched, format!("{asked} match the {rule}"));
         let path = if socket.gateway == Socket::INGRESSES {
             canonical(uri.path())
         } else {
             uri.path().into()
         };
+
         let original = Variables {
             method: "GET",
             scheme,
@@ -135,18 +143,21 @@ impl Tracer<'_> {
             path: &path,
             client: Some(request.client),
         };
+
         self.admit(&matched, &original, &head, request.client)?;
         let own = Origin {
             scheme,
             host: &host,
             port: socket.port,
         };
+
         if let Some(response) = matched
             .rewrite(&mut head, &original)
             .or_else(|| matched.filter_request(&mut head, own))
         {
             return Err(local(&response));
         }
+
         if head.uri != uri {
             self.note(format!("rewrites the path to {}", head.uri));
         }
@@ -160,6 +171,7 @@ impl Tracer<'_> {
             self.note(format!("no listener has the server name {name:?}"));
             return Ok(false);
         };
+
         let listener = open.listener();
         let is_http = open.listener().mode == Mode::Http;
         let matched = if is_http {
@@ -167,6 +179,7 @@ impl Tracer<'_> {
         } else {
             table.route_connection(listener, name)
         };
+
         match matched {
             Some(matched) => {
                 self.set_match(
@@ -220,6 +233,7 @@ impl Tracer<'_> {
                 .iter()
                 .filter(|backend| backend.weight > 0)
         };
+
         let total: u64 = backends().map(|backend| u64::from(backend.weight)).sum();
         for backend in backends() {
             let share = match u64::from(backend.weight) {
@@ -233,6 +247,7 @@ impl Tracer<'_> {
                 )),
             }
         }
+
         if self.trace.backends.is_empty() {
             return Err(StatusCode::INTERNAL_SERVER_ERROR.into());
         }
@@ -253,11 +268,13 @@ impl Tracer<'_> {
         } else {
             format!(":{}", target.port)
         };
+
         let endpoints = match group.addresses().count() {
             0 => "no endpoint, and get 503".to_owned(),
             1 => "1 endpoint".to_owned(),
             count => format!("{count} endpoints"),
         };
+
         self.note(format!(
             "{share} go to Service {service}{port}, which has {endpoints}"
         ));

@@ -37,15 +37,16 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A mirror that is further behind is canceled.
 const MIRROR_FRAMES_MAX: usize = 32;
 
-/// `None` is the end.
+/// The next bytes of a body, or `None` at its end.
 type Piece = Option<Bytes>;
 /// The next bytes for a mirror, and whether they are the last.
 type Copied = (Bytes, bool);
 
+/// The body of a request to a backend.
 pub(crate) enum Upload {
     Empty,
     Client(Reader),
-    /// With whether it has ended.
+    /// A copy for a mirror, and whether it has ended.
     Mirror(Arc<Mutex<(mpsc::Receiver<Copied>, bool)>>),
 }
 
@@ -58,6 +59,7 @@ pub(crate) struct Reader {
     bytes: u64,
 }
 
+/// The client's body, which all attempts share.
 struct Source {
     /// `None` once it is aborted.
     body: Option<Incoming>,
@@ -78,11 +80,12 @@ struct Source {
     bytes: u64,
     bytes_max: u64,
     is_complete: bool,
-    /// The client's fault.
+    /// The status for the client, if its body was invalid, too large or too slow.
     failure: Option<StatusCode>,
     mirrors: Vec<mpsc::Sender<Copied>>,
     /// When the backend last took a frame. `None` while the client is awaited.
     progress: Option<Instant>,
+    /// Whether [`CLIENT_TIMEOUT`] is off.
     may_pause: bool,
     pause: Option<Pin<Box<Sleep>>>,
 }
@@ -106,6 +109,7 @@ impl Upload {
         if bytes_max.is_some_and(|max| body.size_hint().lower() > max) {
             return Err(StatusCode::PAYLOAD_TOO_LARGE);
         }
+
         let source = Source {
             len: body.size_hint().exact(),
             body: Some(body),
@@ -126,6 +130,7 @@ impl Upload {
             may_pause: false,
             pause: None,
         };
+
         Ok(Self::Client(Reader {
             source: Arc::new(Mutex::new(source)),
             attempt: 0,
@@ -148,13 +153,16 @@ impl Upload {
         client: IpAddr,
         headers: &mut HeaderMap,
     ) -> Result<(), Local> {
-        let (Self::Client(Reader { source, .. }), len) = (self, self.size_hint().exact()) else {
+        let Self::Client(Reader { source, .. }) = self else {
             return Ok(());
         };
+        let len = self.size_hint().exact();
         if len.is_some_and(|len| len > BUFFERED_LENGTH_MAX) {
             return Ok(());
         }
+
         let mut spool = Box::new(spools.start(namespace, client.into(), len.is_some()));
+        // The spool has the frames, so they need not be kept a second time.
         source.lock().kept = None;
         while !self.is_complete() {
             let data = std::future::poll_fn(|cx| source.lock().poll_client(cx)).await?;
@@ -167,13 +175,19 @@ impl Upload {
                 }
             }
         }
+
         let source = &mut *source.lock();
         headers.insert(
             CONTENT_LENGTH,
             (*source.len.get_or_insert(spool.len())).into(),
         );
-        (source.spooled, source.is_replaying) = (spool.len(), spool.len() > 0);
-        (source.spool, source.kept, source.frames) = (Some(spool), Some(Vec::new()), 0);
+        source.spooled = spool.len();
+        source.is_replaying = spool.len() > 0;
+        source.spool = Some(spool);
+
+        // Whatever is still to be streamed is kept for a retry from here on.
+        source.kept = Some(Vec::new());
+        source.frames = 0;
         Ok(())
     }
 
@@ -212,7 +226,7 @@ impl Upload {
         source.kept.is_some() && source.failure.is_none()
     }
 
-    /// There will be no retry.
+    /// Frees what was kept for a retry, because there will be none.
     pub(crate) fn commit(&self) {
         // A backend may respond before it has read the frames of an earlier attempt.
         self.with(|source| {
@@ -257,6 +271,7 @@ fn refuse(full: &Full, namespace: &str) -> Local {
         Full::Budget => "full",
         Full::Disk(_) => "disk",
     };
+
     skep_https::count_refusal("ingress bodies", reason);
     if WARNED
         .lock()
@@ -265,6 +280,7 @@ fn refuse(full: &Full, namespace: &str) -> Local {
         *WARNED.lock() = Some(Instant::now());
         tracing::warn!(namespace, cause = ?full, "no room to buffer a request body; refusing it");
     }
+
     let text = Some(format!(
         "{full}; send Content-Length, or turn off proxy-request-buffering\n"
     ));
@@ -279,6 +295,7 @@ fn refuse(full: &Full, namespace: &str) -> Local {
 
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {
+        // The body is dropped, and its reader woken, only after the lock is released.
         let taken = self.0.with(|source| {
             source.mirrors.clear();
             source.spool = None;
@@ -288,10 +305,9 @@ impl Drop for AbortOnDrop {
                 .filter(|_| !source.is_complete || source.is_replaying);
             (source.body.take_if(|_| !source.is_complete), reader)
         });
-        taken
-            .and_then(|(_, reader)| reader)
-            .into_iter()
-            .for_each(Waker::wake);
+        if let Some(reader) = taken.and_then(|(_, reader)| reader) {
+            reader.wake();
+        }
     }
 }
 
@@ -299,7 +315,8 @@ impl Source {
     fn poll_client(&mut self, cx: &mut Context<'_>) -> Poll<Result<Piece, StatusCode>> {
         let body = self.body.as_mut().ok_or(StatusCode::BAD_GATEWAY)?;
         let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else {
-            (self.progress, self.reader) = (None, Some(cx.waker().clone()));
+            self.progress = None;
+            self.reader = Some(cx.waker().clone());
             if self.may_pause {
                 return Poll::Pending;
             }
@@ -311,7 +328,9 @@ impl Source {
                 .poll(cx)
                 .map(|()| Err(StatusCode::REQUEST_TIMEOUT));
         };
-        (self.progress, self.pause) = (Some(Instant::now()), None);
+
+        self.progress = Some(Instant::now());
+        self.pause = None;
         let data = match frame.transpose().map_err(|_| StatusCode::BAD_REQUEST)? {
             // hyper ends a body without an error when its stream is reset with NO_ERROR.
             None if self.is_http2 && !body.is_end_stream() => {
@@ -319,19 +338,25 @@ impl Source {
             }
             frame => frame.and_then(|frame| frame.into_data().ok()),
         };
+
         if let Some(data) = &data {
-            (self.frames, self.bytes) = (self.frames + 1, self.bytes + data.len() as u64);
-            self.kept
-                .take_if(|_| self.bytes > KEPT_BYTES_MAX || self.frames > KEPT_FRAMES_MAX);
-            self.kept
-                .iter_mut()
-                .for_each(|kept| kept.push(data.clone()));
+            self.frames += 1;
+            self.bytes += data.len() as u64;
+            if self.bytes > KEPT_BYTES_MAX || self.frames > KEPT_FRAMES_MAX {
+                self.kept = None;
+            }
+            if let Some(kept) = &mut self.kept {
+                kept.push(data.clone());
+            }
         }
+
         if self.bytes > self.bytes_max {
             return Poll::Ready(Err(StatusCode::PAYLOAD_TOO_LARGE));
         }
         // The reader does not ask again after the last byte of a known length.
         self.is_complete = data.is_none() || body.is_end_stream() || self.len == Some(self.bytes);
+
+        // A mirror that falls behind is dropped, so that it never slows the request.
         self.mirrors.retain(|mirror| {
             mirror
                 .try_send((data.clone().unwrap_or_default(), self.is_complete))
@@ -344,33 +369,26 @@ impl Source {
 impl Reader {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Piece, Incomplete>> {
         let mut source = self.source.lock();
+        // The connection of an earlier attempt may still poll, and must not take frames from this
+        // one.
         if source.attempt != self.attempt || source.failure.is_some() {
             return Poll::Ready(Err(Incomplete));
         }
+
+        // An attempt reads the spool first, then the kept frames, then the client.
         if self.bytes < source.spooled {
             source.reader = Some(cx.waker().clone());
-            let data = ready!(
-                source
-                    .spool
-                    .as_mut()
-                    .ok_or(Incomplete)?
-                    .poll_read(self.bytes, cx)
-            )
-            .map_err(|_| Incomplete)?;
+            let spool = source.spool.as_mut().ok_or(Incomplete)?;
+            let data = ready!(spool.poll_read(self.bytes, cx)).map_err(|_| Incomplete)?;
             self.bytes += data.len() as u64;
-            (source.progress, source.is_replaying) =
-                (Some(Instant::now()), self.bytes < source.spooled);
+            source.progress = Some(Instant::now());
+            source.is_replaying = self.bytes < source.spooled;
             return Poll::Ready(Ok(Some(data)));
         }
+
         let data = if self.frames < source.frames {
-            Some(
-                source
-                    .kept
-                    .as_ref()
-                    .and_then(|kept| kept.get(self.frames))
-                    .ok_or(Incomplete)?
-                    .clone(),
-            )
+            let kept = source.kept.as_ref().ok_or(Incomplete)?;
+            Some(kept.get(self.frames).ok_or(Incomplete)?.clone())
         } else if source.is_complete {
             None
         } else {
@@ -378,8 +396,10 @@ impl Reader {
                 .map_err(|status| source.failure = Some(status))
                 .map_err(|()| Incomplete)?
         };
+
         if let Some(data) = &data {
-            (self.frames, self.bytes) = (self.frames + 1, self.bytes + data.len() as u64);
+            self.frames += 1;
+            self.bytes += data.len() as u64;
         }
         Poll::Ready(Ok(data))
     }

@@ -48,9 +48,15 @@ type Stream = Either<Joined<TcpStream>, Box<TlsStream<TcpStream>>>;
 
 /// The idle connections of a worker.
 pub(crate) struct Pool {
-    /// The most recently used is last. Also their total.
-    idle: Mutex<(HashMap<Key, Vec<(Sender, Instant)>>, usize)>,
+    idle: Mutex<Idle>,
     idle_max: usize,
+}
+
+#[derive(Default)]
+struct Idle {
+    /// Each connection with the time of its release. The most recent one is last.
+    senders: HashMap<Key, Vec<(Sender, Instant)>>,
+    total: usize,
 }
 
 /// How to connect to an endpoint.
@@ -59,10 +65,11 @@ pub(crate) struct Dial {
     pub(crate) http2: bool,
     pub(crate) tls: Option<Tls>,
     pub(crate) connect_timeout: Option<Duration>,
-    /// A request with one needs a new connection.
+    /// A query to send unescaped, which requires a new connection.
     pub(crate) raw_query: Option<RawQuery>,
 }
 
+/// The TLS settings for a backend.
 #[derive(Clone)]
 pub(crate) struct Tls {
     /// Connections are shared only among equal IDs.
@@ -92,6 +99,7 @@ pub(crate) struct Lease {
     abort: Option<AbortOnDrop>,
 }
 
+/// Requests with equal keys may share idle connections.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Key {
     endpoint: SocketAddr,
@@ -152,7 +160,8 @@ impl Pool {
             } else {
                 None
             };
-            // Closing one for each new one keeps the pool from growing.
+            // A raw query needs a new connection. An idle one is closed for it, so that the pool
+            // does not grow.
             let reused = reused.filter(|_| dial.raw_query.is_none());
             let is_reused = reused.is_some();
             let connected = match reused {
@@ -163,16 +172,14 @@ impl Pool {
                 Ok(mut sender) => match sender.send(dial.request(head, upload.share())?).await {
                     Ok(response) => {
                         upload.commit();
-                        return Ok((
-                            response,
-                            Lease {
-                                pool: self,
-                                key,
-                                sender,
-                                upload,
-                                abort: None,
-                            },
-                        ));
+                        let lease = Lease {
+                            pool: self,
+                            key,
+                            sender,
+                            upload,
+                            abort: None,
+                        };
+                        return Ok((response, lease));
                     }
                     Err(error) => error,
                 },
@@ -180,10 +187,15 @@ impl Pool {
             };
             // An idle connection may have been closed, which says nothing about its endpoint.
             // Nor does one refused stream.
-            let is_same = is_reused
+            let retry_same = is_reused
                 || (matches!(error, Error::Unprocessed(_))
                     && !std::mem::replace(&mut was_refused, true));
-            (left, may_reuse) = (&left[usize::from(!is_same)..], !is_same);
+            if !retry_same {
+                left = &left[1..];
+            }
+            may_reuse = !retry_same;
+
+            // A request that the backend may have processed is repeated only if it is idempotent.
             let is_safe = !matches!(error, Error::Request(_)) || head.method.is_idempotent();
             if left.is_empty() || !is_safe || !upload.rewind() {
                 return Err(error);
@@ -193,7 +205,10 @@ impl Pool {
 
     /// Closes the connections that have been idle for too long.
     pub(crate) fn sweep(&self) {
-        let (idle, total) = &mut *self.idle.lock();
+        let Idle {
+            senders: idle,
+            total,
+        } = &mut *self.idle.lock();
         idle.retain(|_, senders| {
             let expired = senders.partition_point(|(_, since)| since.elapsed() >= IDLE_TIMEOUT);
             *total -= senders.drain(..expired).len();
@@ -204,12 +219,16 @@ impl Pool {
     async fn take(&self, key: &Key) -> Option<Sender> {
         loop {
             let (mut sender, since) = {
-                let (idle, total) = &mut *self.idle.lock();
+                let Idle {
+                    senders: idle,
+                    total,
+                } = &mut *self.idle.lock();
                 idle.get_mut(key)?.pop().inspect(|_| *total -= 1)?
             };
             let is_usable = match &mut sender {
                 _ if since.elapsed() >= IDLE_TIMEOUT => false,
                 Sender::Http1(sender, _) if sender.is_ready() => true,
+                // The connection's task may not have seen the end of the previous response yet.
                 Sender::Http1(sender, _) => {
                     matches!(
                         tokio::time::timeout(READY_TIMEOUT, sender.ready()).await,
@@ -251,8 +270,12 @@ impl Lease {
 
     /// Keeps the connection for another request. The response must have been read to its end.
     pub(crate) fn release(self) {
+        // After an early response, the backend still expects the rest of the request body.
         if self.upload.is_complete() {
-            let (idle, total) = &mut *self.pool.idle.lock();
+            let Idle {
+                senders: idle,
+                total,
+            } = &mut *self.pool.idle.lock();
             if *total < self.pool.idle_max {
                 idle.entry(self.key)
                     .or_default()
@@ -269,6 +292,7 @@ impl Sender {
             Self::Http1(sender, _) => sender.try_send_request(request).await,
             Self::Http2(sender) => sender.try_send_request(request).await,
         };
+
         sent.map_err(|mut failure| {
             let is_unsent = failure.take_message().is_some();
             let error = failure.into_error();
@@ -302,6 +326,7 @@ impl Dial {
             connect_timeout: route.connect_timeout,
             ..Self::default()
         };
+
         if let Some(index) = target.tls {
             let config = route.state.tls.backend(index)?;
             let hostname = &route.part.backend_tls.get(index)?.hostname;
@@ -311,6 +336,7 @@ impl Dial {
                 Some(ServerName::try_from(hostname.clone()).ok()?)
             };
             let identity = gateway.tls.client_certificate.clone();
+            // The Gateway is part of the ID only if it presents a client certificate.
             let id = [
                 route.state.id,
                 index as u64,
@@ -356,11 +382,14 @@ impl Dial {
         let Some(tls) = &self.tls else {
             return Ok(Either::Left(Joined(stream)));
         };
+
         let mut config = ClientConfig::clone(&tls.config);
         config.alpn_protocols.extend(alpn.map(<[u8]>::to_vec));
         if let Some(identity) = tls.identity.clone() {
             config.client_auth_cert_resolver = identity;
         }
+
+        // rustls sends no SNI for an IP address.
         let name = tls.name.clone().unwrap_or_else(|| endpoint.ip().into());
         let handshake = TlsConnector::from(Arc::new(config)).connect(name, stream);
         Ok(Either::Right(Box::new(
@@ -394,6 +423,7 @@ impl Dial {
                 AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades())),
             ));
         }
+
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -415,6 +445,7 @@ impl Dial {
             mut headers,
         } = head.clone();
         if self.http2 {
+            // HTTP/2 has the scheme and the host in pseudo-headers, which hyper takes from the URI.
             let mut parts = uri.into_parts();
             parts.scheme = Some(if self.tls.is_some() {
                 Scheme::HTTPS
@@ -430,11 +461,10 @@ impl Dial {
             // Otherwise hyper sends a GET without its body.
             headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
-        (
-            *request.method_mut(),
-            *request.uri_mut(),
-            *request.headers_mut(),
-        ) = (method, uri, headers);
+
+        *request.method_mut() = method;
+        *request.uri_mut() = uri;
+        *request.headers_mut() = headers;
         Ok(request)
     }
 }

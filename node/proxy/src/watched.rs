@@ -65,7 +65,7 @@ impl<S: AsyncRead + Unpin> Watched<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// An error if the client has gone.
+    /// Reads ahead to detect a client that has disconnected, which is an error.
     fn look_ahead(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let mut bytes = [0; AHEAD_BYTES_MAX];
         while self.ahead.len() < AHEAD_BYTES_MAX {
@@ -95,7 +95,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
             let mut bytes = [0; LINE_BYTES_MAX];
             let mut first = ReadBuf::new(&mut bytes);
             ready!(self.read_masked(cx, &mut first))?;
-            (self.ahead, self.is_new) = (first.filled().to_vec(), false);
+            self.ahead = first.filled().to_vec();
+            self.is_new = false;
         } else if self.ahead.is_empty() {
             return self.read_masked(cx, buffer);
         }
@@ -146,9 +147,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         if linger.is_none() {
             ready!(Pin::new(&mut *stream).poll_shutdown(cx))?;
         }
+
+        // Closing with unread data would send a reset. Without a request body there is none.
         if !connection.has_body.load(Ordering::Relaxed) {
             return Poll::Ready(Ok(()));
         }
+
         let linger = linger.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER_TIMEOUT)));
         let mut bytes = [0; 16 << 10];
         while linger.as_mut().poll(cx).is_pending() {

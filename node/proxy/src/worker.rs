@@ -53,7 +53,7 @@ pub(crate) fn start_all(idle_max: usize) -> io::Result<Vec<Worker>> {
 }
 
 impl Worker {
-    /// Whether it should leave new connections to the others.
+    /// Whether this worker has over an eighth more connections than the least loaded one.
     pub(crate) fn is_ahead_of(&self, all: &[Self]) -> bool {
         let least = all
             .iter()
