@@ -45,12 +45,12 @@ pub struct BfdStatus {
 /// If the router still has a session with an earlier process, the new one continues it.
 #[derive(Debug)]
 pub struct BfdSession {
-    orders: watch::Sender<Order>,
+    commands: watch::Sender<Command>,
     status: watch::Receiver<BfdStatus>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Order {
+enum Command {
     Run(BfdTimers),
     Pause(Duration),
     Disable,
@@ -62,7 +62,7 @@ impl BfdSession {
     /// # Errors
     /// The thread cannot be started.
     pub fn start(peer: IpAddr, timers: BfdTimers) -> io::Result<Self> {
-        let (orders, ordered) = watch::channel(Order::Run(timers));
+        let (commands, receiver) = watch::channel(Command::Run(timers));
         let (reports, status) = watch::channel(BfdStatus {
             state: BfdState::Down,
             downs: 0,
@@ -70,19 +70,20 @@ impl BfdSession {
         });
         let driver = Driver {
             peer,
-            orders: ordered,
+            commands: receiver,
             status: reports,
         };
         std::thread::Builder::new()
             .name("skep:bfd".to_owned())
             .spawn(move || driver.run())?;
-        Ok(Self { orders, status })
+        Ok(Self { commands, status })
     }
 
     /// Changes the timers. The session stays up.
     pub fn set_timers(&self, timers: BfdTimers) {
-        self.orders
-            .send_if_modified(|order| std::mem::replace(order, Order::Run(timers)) != *order);
+        self.commands.send_if_modified(|command| {
+            std::mem::replace(command, Command::Run(timers)) != *command
+        });
     }
 
     /// Watches the session's status.
@@ -93,19 +94,23 @@ impl BfdSession {
 
     /// Stops sending, after the router has agreed to wait for `silence`. Takes at most 2 s.
     pub async fn pause(self, silence: Duration) {
-        self.end(Order::Pause(silence)).await;
+        self.end(Command::Pause(silence)).await;
     }
 
     /// Ends the session with AdminDown. Takes at most 2 s.
     pub async fn disable(self) {
-        self.end(Order::Disable).await;
+        self.end(Command::Disable).await;
     }
 
-    async fn end(self, order: Order) {
-        self.orders.send_replace(order);
-        if timeout(CLOSE_TIMEOUT, self.orders.closed()).await.is_err() {
+    async fn end(self, command: Command) {
+        self.commands.send_replace(command);
+        // The thread drops its receiver when it ends.
+        if timeout(CLOSE_TIMEOUT, self.commands.closed())
+            .await
+            .is_err()
+        {
             tracing::warn!(
-                ?order,
+                order = ?command,
                 "the router did not acknowledge the end of BFD; it may drop the node's routes"
             );
         }
@@ -114,7 +119,7 @@ impl BfdSession {
 
 struct Driver {
     peer: IpAddr,
-    orders: watch::Receiver<Order>,
+    commands: watch::Receiver<Command>,
     status: watch::Sender<BfdStatus>,
 }
 
@@ -131,8 +136,9 @@ impl Driver {
         }
     }
 
+    /// Repeats the session after errors, until it is ended or dropped.
     async fn retry(&mut self) {
-        while let (Ok(_), Order::Run(timers)) = (self.orders.has_changed(), self.order()) {
+        while let (Ok(_), Command::Run(timers)) = (self.commands.has_changed(), self.command()) {
             let error = match catch_future(self.attempt(timers)).await {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => format!("cannot open the BFD sockets: {error}"),
@@ -143,8 +149,8 @@ impl Driver {
         }
     }
 
-    fn order(&self) -> Order {
-        *self.orders.borrow()
+    fn command(&self) -> Command {
+        *self.commands.borrow()
     }
 
     /// Runs until the session is dropped, or the router has acknowledged its end.
@@ -160,9 +166,11 @@ impl Driver {
                     .err()
                     .map(|error| format!("cannot send BFD packets: {error}"));
             }
+
             if is_ending && machine.is_settled() {
                 return Ok(());
             }
+
             self.report(
                 machine.state(),
                 send_error
@@ -172,19 +180,21 @@ impl Driver {
             // After a stall of this process, queued packets count before the detection time.
             tokio::select! {
                 biased;
-                changed = self.orders.changed() => {
-                    match changed.map(|()| self.order()) {
-                        Ok(Order::Run(timers)) => machine.timers = timers,
-                        Ok(Order::Pause(silence)) => machine.pause(silence),
-                        Ok(Order::Disable) => machine.disable(),
+                changed = self.commands.changed() => {
+                    match changed.map(|()| self.command()) {
+                        Ok(Command::Run(timers)) => machine.timers = timers,
+                        Ok(Command::Pause(silence)) => machine.pause(silence),
+                        Ok(Command::Disable) => machine.disable(),
+                        // The session was dropped.
                         Err(_) => return Ok(()),
                     }
-                    is_ending = !matches!(self.order(), Order::Run(_));
+                    is_ending = !matches!(self.command(), Command::Run(_));
                 }
                 packet = sockets.receive() => if let Some(packet) = packet {
                     machine.receive(packet, Instant::now());
                 },
                 Some(()) = OptionFuture::from(machine.deadline().map(|at| sleep_until(at.into()))) => {
+                    // The router's silence may mean that the node's address has changed.
                     if machine.remote_state().is_none() {
                         let _keeps_the_old_socket = sockets.rebind();
                     }
@@ -196,6 +206,7 @@ impl Driver {
     fn report(&self, state: BfdState, error: &str) {
         let before = self.status.borrow().clone();
         let error = if state == BfdState::Up { "" } else { error };
+        // AdminDown is our own doing, and does not count as a failure.
         let went_down =
             before.state == BfdState::Up && matches!(state, BfdState::Down | BfdState::Init);
         if went_down {

@@ -11,9 +11,9 @@
 //! collisions to resolve.
 //!
 //! A [`BfdSession`] (RFC 5880, RFC 5881) is one thread, so that a busy runtime cannot delay its
-//! packets. `watch` channels carry its orders and its status. It only lets the router detect a dead
-//! node, and never ends a [`Session`]: the node has no learned routes to withdraw, and FRR sends
-//! Down where nothing has failed.
+//! packets. `watch` channels carry its commands and its status. It only lets the router detect a
+//! dead node, and never ends a [`Session`]: the node has no learned routes to withdraw, and FRR
+//! sends Down where nothing has failed.
 
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 

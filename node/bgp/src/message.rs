@@ -23,7 +23,7 @@ use netgauze_bgp_pkt::update::BgpUpdateMessage;
 use netgauze_iana::address_family::AddressType;
 use tokio_util::codec::Decoder;
 
-use crate::{Community, Settings};
+use crate::settings::{Community, Settings};
 
 /// Stands for an AS number that needs four octets (RFC 6793).
 const AS_TRANS: u16 = 23_456;
@@ -43,7 +43,30 @@ pub(crate) struct Agreement {
     has_four_octets: bool,
 }
 
-/// Reads messages. An update is passed on as a keepalive, because that is all that it means here.
+/// Why the router's OPEN is rejected.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum OpenError {
+    #[error("the router is in AS {actual}, not in {expected}")]
+    PeerAs { actual: u32, expected: u32 },
+    #[error("the router requests a hold time below 3 s")]
+    HoldTime,
+    #[error("the router does not support 4-octet AS numbers")]
+    NoFourOctetAs,
+}
+
+impl OpenError {
+    /// The error code for the NOTIFICATION.
+    pub(crate) fn code(&self) -> OpenMessageError {
+        let value = Box::default();
+        match self {
+            Self::PeerAs { .. } => OpenMessageError::BadPeerAs { value },
+            Self::HoldTime => OpenMessageError::UnacceptableHoldTime { value },
+            Self::NoFourOctetAs => OpenMessageError::Unspecific { value },
+        }
+    }
+}
+
+/// Decodes messages. An UPDATE counts as a KEEPALIVE, because the speaker learns no routes.
 #[derive(Default)]
 pub(crate) struct Reader(BgpCodec);
 
@@ -56,6 +79,8 @@ impl Decoder for Reader {
             return Ok(None);
         };
         let len = usize::from(u16::from_be_bytes([high, low]));
+        // An UPDATE is skipped without parsing, so that no route of the router's can end the
+        // session.
         if kind == UPDATE && (HEADER_LEN..=bytes.len()).contains(&len) {
             bytes.advance(len);
             return Ok(Some(BgpMessage::KeepAlive));
@@ -76,8 +101,8 @@ fn family(address: &IpAddr) -> AddressType {
 pub(crate) fn open(settings: &Settings, next_hops: &[IpAddr], is_restarting: bool) -> BgpMessage {
     let families = || next_hops.iter().map(family);
     let mut capabilities: Vec<_> = families()
-        .map(|one| {
-            BgpCapability::MultiProtocolExtensions(MultiProtocolExtensionsCapability::new(one))
+        .map(|family| {
+            BgpCapability::MultiProtocolExtensions(MultiProtocolExtensionsCapability::new(family))
         })
         .collect();
     capabilities.push(BgpCapability::RouteRefresh);
@@ -87,12 +112,13 @@ pub(crate) fn open(settings: &Settings, next_hops: &[IpAddr], is_restarting: boo
     if settings.restart_time_s > 0 {
         // The kernel keeps forwarding while the daemon is down.
         let kept: Vec<_> = families()
-            .map(|one| GracefulRestartAddressFamily::new(true, one))
+            .map(|family| GracefulRestartAddressFamily::new(true, family))
             .collect();
         let restart =
             GracefulRestartCapability::new(is_restarting, false, settings.restart_time_s, kept);
         capabilities.push(BgpCapability::GracefulRestartCapability(restart));
     }
+
     let asn = u16::try_from(settings.local_asn).unwrap_or(AS_TRANS);
     let parameters = [BgpOpenMessageParameter::new_capabilities(capabilities)];
     BgpMessage::Open(BgpOpenMessage::new(
@@ -103,42 +129,41 @@ pub(crate) fn open(settings: &Settings, next_hops: &[IpAddr], is_restarting: boo
     ))
 }
 
-/// Validates the router's OPEN against ours. An error has a NOTIFICATION code and a log message.
+/// Validates the router's OPEN against ours, and returns the negotiated parameters.
 pub(crate) fn agree(
     settings: &Settings,
     mut next_hops: Vec<IpAddr>,
     theirs: &BgpOpenMessage,
-) -> Result<Agreement, (OpenMessageError, String)> {
-    let value = Box::default();
+) -> Result<Agreement, OpenError> {
     let capabilities = theirs.capabilities();
     let has_four_octets = capabilities
         .iter()
-        .any(|one| matches!(one, BgpCapability::FourOctetAs(_)));
+        .any(|capability| matches!(capability, BgpCapability::FourOctetAs(_)));
     if theirs.my_asn4() != settings.peer_asn {
-        let why = format!(
-            "the router is in AS {}, not in {}",
-            theirs.my_asn4(),
-            settings.peer_asn
-        );
-        return Err((OpenMessageError::BadPeerAs { value }, why));
+        return Err(OpenError::PeerAs {
+            actual: theirs.my_asn4(),
+            expected: settings.peer_asn,
+        });
     }
+    // The hold time is either 0 or at least 3 s (RFC 4271, 4.2).
     if matches!(theirs.hold_time(), 1 | 2) {
-        let why = "the router requests a hold time below 3 s".to_owned();
-        return Err((OpenMessageError::UnacceptableHoldTime { value }, why));
+        return Err(OpenError::HoldTime);
     }
     if !has_four_octets && u16::try_from(settings.local_asn).is_err() {
-        return Err((
-            OpenMessageError::Unspecific { value },
-            "the router does not support 4-octet AS numbers".to_owned(),
-        ));
+        return Err(OpenError::NoFourOctetAs);
     }
-    let families = capabilities.iter().filter_map(|one| match one {
-        BgpCapability::MultiProtocolExtensions(one) => Some(one.address_type()),
-        _ => None,
-    });
+
+    let families = capabilities
+        .iter()
+        .filter_map(|capability| match capability {
+            BgpCapability::MultiProtocolExtensions(capability) => Some(capability.address_type()),
+            _ => None,
+        });
+    let mut families: Vec<_> = families.collect();
     // A peer that announces no address family supports IPv4.
-    let families = Some(families.collect::<Vec<_>>()).filter(|all| !all.is_empty());
-    let families = families.unwrap_or_else(|| vec![AddressType::Ipv4Unicast]);
+    if families.is_empty() {
+        families.push(AddressType::Ipv4Unicast);
+    }
     next_hops.retain(|hop| families.contains(&family(hop)));
     Ok(Agreement {
         hold_time_s: theirs.hold_time().min(settings.hold_time_s),
@@ -155,6 +180,8 @@ pub(crate) fn announce(
     prefixes: &[IpNet],
 ) -> Vec<BgpMessage> {
     let update = |chunk: &[IpNet]| {
+        // IPv4 routes have fields of their own in an UPDATE. IPv6 routes go in an attribute (RFC
+        // 4760).
         let (next_hop, reach, routes) = match hop {
             IpAddr::V4(hop) => (
                 Some(Value::NextHop(NextHop::new(hop))),
@@ -170,6 +197,8 @@ pub(crate) fn announce(
                 (None, Some(Value::MpReach(reach)), Box::default())
             }
         };
+
+        // LOCAL_PREF is required in iBGP, and forbidden in eBGP.
         let is_internal = settings.local_asn == settings.peer_asn;
         let values = [
             reach,
@@ -188,7 +217,7 @@ pub(crate) fn announce(
             routes,
         ))
     };
-    of_family(hop, prefixes)
+    prefixes_in_family(hop, prefixes)
         .chunks(ROUTES_MAX)
         .map(update)
         .collect()
@@ -196,7 +225,7 @@ pub(crate) fn announce(
 
 /// The updates that withdraw the prefixes of a next hop's family.
 pub(crate) fn withdraw(hop: IpAddr, prefixes: &[IpNet]) -> Vec<BgpMessage> {
-    of_family(hop, prefixes)
+    prefixes_in_family(hop, prefixes)
         .chunks(ROUTES_MAX)
         .map(|chunk| withdrawal(hop, chunk))
         .collect()
@@ -220,7 +249,7 @@ fn withdrawal(hop: IpAddr, prefixes: &[IpNet]) -> BgpMessage {
     ))
 }
 
-fn of_family(hop: IpAddr, prefixes: &[IpNet]) -> Vec<IpNet> {
+fn prefixes_in_family(hop: IpAddr, prefixes: &[IpNet]) -> Vec<IpNet> {
     prefixes
         .iter()
         .copied()
@@ -273,19 +302,21 @@ fn communities(all: &[Community]) -> impl Iterator<Item = Value> {
     for community in all {
         match *community {
             Community::Standard(asn, value) => {
-                standard.push(Standard::new(u32::from(asn) << 16 | u32::from(value)))
+                standard.push(Standard::new(u32::from(asn) << 16 | u32::from(value)));
             }
             Community::Large(asn, function, value) => {
-                large.push(LargeCommunity::new(asn, function, value))
+                large.push(LargeCommunity::new(asn, function, value));
             }
         }
     }
+
     let standard = (!standard.is_empty()).then(|| Value::Communities(Communities::new(standard)));
     standard
         .into_iter()
         .chain((!large.is_empty()).then(|| Value::LargeCommunities(LargeCommunities::new(large))))
 }
 
+/// Adds the flags that the RFCs define for the attribute.
 fn attribute(value: Value) -> PathAttribute {
     let is_routes = matches!(value, Value::MpReach(_) | Value::MpUnreach(_));
     let is_optional =
@@ -332,7 +363,7 @@ mod tests {
         assert_eq!(
             agree(&settings(1, 2), hops.to_vec(), &theirs)
                 .unwrap_err()
-                .1,
+                .to_string(),
             "the router is in AS 4200000000, not in 2"
         );
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -23,8 +24,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::codec::{FramedRead, FramedWrite};
 use tokio_util::sync::CancellationToken;
 
-use crate::message::{self, Agreement, Reader};
-use crate::{Settings, socket};
+use crate::message::{self, Agreement, OpenError, Reader};
+use crate::settings::Settings;
+use crate::socket;
 
 /// The timeout for connecting, and for each step of the OPEN exchange.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +35,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(16);
 /// Stands for a hold time of 0, which never expires.
-const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 86_400);
+const FOREVER: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 /// The states of RFC 4271, 8.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,17 +118,57 @@ impl Drop for Session {
     }
 }
 
-/// Why a connection closes, and the NOTIFICATION for the router.
-struct End {
-    why: String,
-    notice: Option<Notification>,
+/// Why a connection closes. The message is shown in the session's status.
+#[derive(Debug, thiserror::Error)]
+enum SessionError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("connection timed out: check the router's address and the password")]
+    ConnectTimeout,
+    #[error("timed out sending to the router")]
+    SendTimeout,
+    #[error("hold timer expired")]
+    HoldTimerExpired,
+    #[error("the router has closed the connection")]
+    Closed,
+    #[error("the router sent NOTIFICATION {0:?}")]
+    Notified(Notification),
+    #[error("the router sent NOTIFICATION ({0})")]
+    UnknownNotification(String),
+    #[error("invalid message: {reason}")]
+    InvalidMessage {
+        reason: String,
+        notification: Notification,
+    },
+    #[error("the router sent an unexpected message")]
+    UnexpectedMessage,
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Codec(Box<dyn std::error::Error + Send + Sync>),
 }
 
-impl<E: std::fmt::Display> From<E> for End {
-    fn from(error: E) -> Self {
-        Self {
-            why: error.to_string(),
-            notice: None,
+impl SessionError {
+    /// The NOTIFICATION that tells the router about the error, if one is due (RFC 4271, 6).
+    fn notification(self) -> Option<Notification> {
+        let value = Box::default();
+        match self {
+            Self::HoldTimerExpired => Some(Notification::HoldTimerExpiredError(
+                HoldTimerExpiredError::Unspecific { sub_code: 0, value },
+            )),
+            Self::UnexpectedMessage => Some(Notification::FiniteStateMachineError(
+                FiniteStateMachineError::Unspecific { value },
+            )),
+            Self::InvalidMessage { notification, .. } => Some(notification),
+            Self::Open(error) => Some(Notification::OpenMessageError(error.code())),
+            // The connection is broken, or the router has ended the session itself.
+            Self::Io(_)
+            | Self::ConnectTimeout
+            | Self::SendTimeout
+            | Self::Closed
+            | Self::Notified(_)
+            | Self::UnknownNotification(_)
+            | Self::Codec(_) => None,
         }
     }
 }
@@ -138,14 +180,11 @@ struct Connection {
 }
 
 impl Connection {
-    async fn open(settings: &Settings) -> Result<Self, End> {
-        let stream = timeout(
-            OPEN_TIMEOUT,
-            socket::connect(settings.peer, &settings.password),
-        )
-        .await;
-        let stream = stream
-            .map_err(|_| "connection timed out: check the router's address and the password")??;
+    async fn open(settings: &Settings) -> Result<Self, SessionError> {
+        let connecting = socket::connect(settings.peer, &settings.password);
+        let stream = timeout(OPEN_TIMEOUT, connecting)
+            .await
+            .map_err(|_| SessionError::ConnectTimeout)??;
         let local = stream.local_addr()?.ip();
         let (reads, writes) = stream.into_split();
         let writer = FramedWrite::new(writes, BgpCodec::default());
@@ -156,51 +195,38 @@ impl Connection {
         })
     }
 
-    async fn send(&mut self, messages: Vec<BgpMessage>, until: Instant) -> Result<(), End> {
+    async fn send(
+        &mut self,
+        messages: Vec<BgpMessage>,
+        until: Instant,
+    ) -> Result<(), SessionError> {
         let mut messages = futures::stream::iter(messages.into_iter().map(Ok));
-        Ok(timeout_at(until, self.writer.send_all(&mut messages))
+        let sent = timeout_at(until, self.writer.send_all(&mut messages))
             .await
-            .map_err(|_| "timed out sending to the router")??)
+            .map_err(|_| SessionError::SendTimeout)?;
+        sent.map_err(|error| SessionError::Codec(error.into()))
     }
 
     /// The next message other than a NOTIFICATION. Cancel-safe.
-    async fn receive(&mut self, until: Instant) -> Result<BgpMessage, End> {
-        let Ok(next) = timeout_at(until, self.reader.next()).await else {
-            let expired = HoldTimerExpiredError::Unspecific {
-                sub_code: 0,
-                value: Box::default(),
-            };
-            let notice = Some(Notification::HoldTimerExpiredError(expired));
-            return Err(End {
-                why: "hold timer expired".to_owned(),
-                notice,
-            });
-        };
-        match next.ok_or("the router has closed the connection")? {
-            Ok(BgpMessage::Notification(notice)) => {
-                Err(format!("the router sent NOTIFICATION {notice:?}").into())
-            }
+    async fn receive(&mut self, until: Instant) -> Result<BgpMessage, SessionError> {
+        let next = timeout_at(until, self.reader.next())
+            .await
+            .map_err(|_| SessionError::HoldTimerExpired)?;
+        match next.ok_or(SessionError::Closed)? {
+            Ok(BgpMessage::Notification(notification)) => Err(SessionError::Notified(notification)),
             Ok(message) => Ok(message),
             // The parser does not know all subcodes, such as BIRD's Cease 0 after a BFD failure.
             Err(BgpCodecDecoderError::BgpMessageParsingError(
                 BgpNotificationMessageParsingError(error),
-            )) => Err(format!("the router sent NOTIFICATION ({error})").into()),
-            Err(BgpCodecDecoderError::BgpMessageParsingError(error)) => Err(End {
-                why: format!("invalid message: {error}"),
-                notice: Some(error.into()),
-            }),
-            Err(error) => Err(error.into()),
+            )) => Err(SessionError::UnknownNotification(error.to_string())),
+            Err(BgpCodecDecoderError::BgpMessageParsingError(error)) => {
+                Err(SessionError::InvalidMessage {
+                    reason: error.to_string(),
+                    notification: error.into(),
+                })
+            }
+            Err(error) => Err(SessionError::Codec(error.into())),
         }
-    }
-}
-
-fn unexpected() -> End {
-    let notice = Notification::FiniteStateMachineError(FiniteStateMachineError::Unspecific {
-        value: Box::default(),
-    });
-    End {
-        why: "the router sent an unexpected message".to_owned(),
-        notice: Some(notice),
     }
 }
 
@@ -214,29 +240,31 @@ struct Speaker {
 
 impl Speaker {
     async fn run(mut self, cease: CancellationToken) {
-        let mut pause = RETRY_MIN;
-        while let Some(why) = catch_future(self.attempt(&cease))
+        let mut backoff = RETRY_MIN;
+        while let Some(reason) = catch_future(self.attempt(&cease))
             .await
             .unwrap_or_else(|panic| Some(panic.to_string()))
         {
             let before = self.status.borrow().clone();
-            if why != before.error {
-                tracing::warn!(peer = %self.settings.peer, error = why, "BGP session down");
+            // A router that stays down is logged once.
+            if reason != before.error {
+                tracing::warn!(peer = %self.settings.peer, error = reason, "BGP session down");
             }
+
             let was_up = before.state == State::Established;
-            pause = if was_up {
+            backoff = if was_up {
                 RETRY_MIN
             } else {
-                pause.saturating_mul(2).min(RETRY_MAX)
+                backoff.saturating_mul(2).min(RETRY_MAX)
             };
             let since = if was_up { Instant::now() } else { before.since };
             self.status.send_replace(Status {
                 state: State::Idle,
                 since,
                 announced: BTreeSet::new(),
-                error: why,
+                error: reason,
             });
-            if cease.run_until_cancelled(sleep(pause)).await.is_none() {
+            if cease.run_until_cancelled(sleep(backoff)).await.is_none() {
                 return;
             }
         }
@@ -245,34 +273,37 @@ impl Speaker {
     /// One connection. Returns why it has ended, or `None` after `cease`.
     async fn attempt(&mut self, cease: &CancellationToken) -> Option<String> {
         self.enter(State::Connect);
-        let mut connection = match cease
+        let opened = cease
             .run_until_cancelled(Connection::open(&self.settings))
-            .await?
-        {
+            .await?;
+        let mut connection = match opened {
             Ok(connection) => connection,
-            Err(end) => return Some(end.why),
+            Err(error) => return Some(error.to_string()),
         };
-        let (why, notice) = match cease.run_until_cancelled(self.speak(&mut connection)).await {
-            Some(Err(End { why, notice })) => (Some(why), notice),
-            None => (
-                None,
-                Some(Notification::CeaseError(CeaseError::PeerDeConfigured {
-                    value: Box::default(),
-                })),
-            ),
+
+        let ended = cease.run_until_cancelled(self.speak(&mut connection)).await;
+        let error = ended.map(|Err(error)| error);
+        let reason = error.as_ref().map(ToString::to_string);
+        let notification = match error {
+            Some(error) => error.notification(),
+            // After Cease, the router drops the routes even with graceful restart.
+            None => Some(Notification::CeaseError(CeaseError::PeerDeConfigured {
+                value: Box::default(),
+            })),
         };
-        let last = Vec::from_iter(notice.map(BgpMessage::Notification));
+        let last = Vec::from_iter(notification.map(BgpMessage::Notification));
         let _maybe_lost = connection
             .send(last, Instant::now().plus(CLOSE_TIMEOUT))
             .await;
-        why
+        reason
     }
 
     fn enter(&self, state: State) {
         self.status.send_modify(|status| status.state = state);
     }
 
-    async fn open(&mut self, connection: &mut Connection) -> Result<Agreement, End> {
+    async fn open(&mut self, connection: &mut Connection) -> Result<Agreement, SessionError> {
+        // The connection's own address is the next hop for its family.
         let others = self
             .settings
             .next_hops
@@ -283,57 +314,48 @@ impl Speaker {
             .chain(others.take(1).copied())
             .collect();
         let until = || Instant::now().plus(OPEN_TIMEOUT);
-        connection
-            .send(
-                vec![message::open(
-                    &self.settings,
-                    &next_hops,
-                    self.is_restarting,
-                )],
-                until(),
-            )
-            .await?;
+
+        let ours = message::open(&self.settings, &next_hops, self.is_restarting);
+        connection.send(vec![ours], until()).await?;
         self.enter(State::OpenSent);
         let BgpMessage::Open(theirs) = connection.receive(until()).await? else {
-            return Err(unexpected());
+            return Err(SessionError::UnexpectedMessage);
         };
-        let agreed = message::agree(&self.settings, next_hops, &theirs);
-        let agreed = agreed.map_err(|(error, why)| End {
-            why,
-            notice: Some(Notification::OpenMessageError(error)),
-        })?;
+
+        let agreed = message::agree(&self.settings, next_hops, &theirs)?;
         connection
             .send(vec![BgpMessage::KeepAlive], until())
             .await?;
         self.enter(State::OpenConfirm);
         let BgpMessage::KeepAlive = connection.receive(until()).await? else {
-            return Err(unexpected());
+            return Err(SessionError::UnexpectedMessage);
         };
+
         tracing::info!(peer = %self.settings.peer, "BGP session established");
         self.is_restarting = false;
-        let since = Instant::now();
-        let announced = BTreeSet::new();
-        let error = String::new();
         self.status.send_replace(Status {
             state: State::Established,
-            since,
-            announced,
-            error,
+            since: Instant::now(),
+            announced: BTreeSet::new(),
+            error: String::new(),
         });
         Ok(agreed)
     }
 
-    async fn speak(&mut self, connection: &mut Connection) -> Result<Infallible, End> {
+    async fn speak(&mut self, connection: &mut Connection) -> Result<Infallible, SessionError> {
         let agreed = self.open(connection).await?;
         let hold = if agreed.hold_time_s == 0 {
-            FOR_EVER
+            FOREVER
         } else {
             Duration::from_secs(agreed.hold_time_s.into())
         };
+        // RFC 4271, 4.4 suggests a third of the hold time.
         let period = hold.checked_div(3).unwrap_or(hold);
         let mut keepalives = tokio::time::interval_at(Instant::now().plus(period), period);
         keepalives.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut heard = Instant::now();
+        let mut last_received = Instant::now();
+
+        // End-of-RIB lets the router drop the stale routes of an earlier process.
         let mut messages = self.updates(&agreed, false);
         messages.extend(agreed.next_hops.iter().copied().map(message::end_of_rib));
         loop {
@@ -341,20 +363,21 @@ impl Speaker {
             messages = tokio::select! {
                 _ = keepalives.tick() => vec![BgpMessage::KeepAlive],
                 Ok(()) = self.prefixes.changed() => self.updates(&agreed, false),
-                message = connection.receive(heard.plus(hold)) => {
-                    heard = Instant::now();
+                message = connection.receive(last_received.plus(hold)) => {
+                    last_received = Instant::now();
                     match message? {
                         BgpMessage::KeepAlive => Vec::new(),
                         BgpMessage::RouteRefresh(_) => self.updates(&agreed, true),
-                        _ => return Err(unexpected()),
+                        _ => return Err(SessionError::UnexpectedMessage),
                     }
                 }
             };
         }
     }
 
-    /// The updates that sync the router with the current prefixes. `repeats` resends all routes.
-    fn updates(&mut self, agreed: &Agreement, repeats: bool) -> Vec<BgpMessage> {
+    /// The updates that bring the router to the current prefixes. `resend_all` also repeats the
+    /// routes that it has.
+    fn updates(&mut self, agreed: &Agreement, resend_all: bool) -> Vec<BgpMessage> {
         let mut wanted = self.prefixes.borrow_and_update().clone();
         wanted.retain(|prefix| {
             agreed
@@ -362,17 +385,18 @@ impl Speaker {
                 .iter()
                 .any(|hop| hop.is_ipv4() == prefix.addr().is_ipv4())
         });
+
         let announced = self.status.borrow().announced.clone();
         let new: Vec<IpNet> = wanted
             .iter()
             .copied()
-            .filter(|prefix| repeats || !announced.contains(prefix))
+            .filter(|prefix| resend_all || !announced.contains(prefix))
             .collect();
-        let gone: Vec<IpNet> = announced.difference(&wanted).copied().collect();
+        let withdrawn: Vec<IpNet> = announced.difference(&wanted).copied().collect();
         self.status.send_modify(|status| status.announced = wanted);
         let of_family = |hop: &IpAddr| {
             [
-                message::withdraw(*hop, &gone),
+                message::withdraw(*hop, &withdrawn),
                 message::announce(&self.settings, agreed, *hop, &new),
             ]
             .concat()

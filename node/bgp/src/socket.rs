@@ -32,6 +32,7 @@ pub(crate) async fn connect(peer: SocketAddr, password: &[u8]) -> io::Result<Tcp
     socket.connect(peer).await
 }
 
+/// Sets the TCP MD5 key (RFC 2385) for one peer.
 fn sign(socket: &TcpSocket, peer: SocketAddr, password: &[u8]) -> io::Result<()> {
     let key = [0; libc::TCP_MD5SIG_MAXKEYLEN];
     let mut signature = Signature {
@@ -41,12 +42,14 @@ fn sign(socket: &TcpSocket, peer: SocketAddr, password: &[u8]) -> io::Result<()>
         ifindex: 0,
         key,
     };
-    let room = signature.key.get_mut(..password.len());
-    room.ok_or_else(|| io::Error::other("the password is longer than 80 bytes"))?
+    let key_bytes = signature.key.get_mut(..password.len());
+    key_bytes
+        .ok_or_else(|| io::Error::other("the password is longer than 80 bytes"))?
         .copy_from_slice(password);
     signature.key_len = password.len() as u16;
+
     // The offsets are those of `sockaddr_in` and `sockaddr_in6`.
-    let (family, at, octets) = match peer {
+    let (family, offset, octets) = match peer {
         SocketAddr::V4(peer) => (libc::AF_INET, 4, peer.ip().octets().to_vec()),
         SocketAddr::V6(peer) => (libc::AF_INET6, 8, peer.ip().octets().to_vec()),
     };
@@ -54,9 +57,10 @@ fn sign(socket: &TcpSocket, peer: SocketAddr, password: &[u8]) -> io::Result<()>
     signature
         .peer
         .iter_mut()
-        .skip(at)
+        .skip(offset)
         .zip(octets)
         .for_each(|(to, octet)| *to = octet);
+
     let value = (&raw const signature).cast();
     let len = size_of::<Signature>() as libc::socklen_t;
     // SAFETY: the socket is open, and the value has the length that the kernel reads.

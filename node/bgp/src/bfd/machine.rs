@@ -93,7 +93,12 @@ impl Machine {
     }
 
     pub(super) fn disable(&mut self) {
-        (self.state, self.diagnostic) = (AdminDown, Diagnostic::Disabled);
+        self.enter(AdminDown, Diagnostic::Disabled);
+    }
+
+    fn enter(&mut self, state: BfdState, diagnostic: Diagnostic) {
+        self.state = state;
+        self.diagnostic = diagnostic;
     }
 
     /// Whether the router has acknowledged a pause, the end, or the current timers.
@@ -111,25 +116,26 @@ impl Machine {
             // The session of the previous daemon continues. A Poll Sequence ends its pause.
             self.discriminator = packet.your_discriminator;
             if (self.state, packet.state) == (Down, Up) {
-                (self.state, self.advertised.transmit_us) = (Up, u32::MAX);
+                self.state = Up;
+                self.advertised.transmit_us = u32::MAX;
             }
         }
+
+        // The packet belongs to another session.
         if ![0, self.discriminator].contains(&packet.your_discriminator) {
             return;
         }
+
         self.heard = Some((packet, now));
         self.owes_final |= packet.is_poll && self.state != AdminDown;
         if packet.is_final {
             self.confirmed = None;
         }
+
         match (self.state, packet.state) {
-            (Init | Up, AdminDown) | (Up, Down) => {
-                (self.state, self.diagnostic) = (Down, Diagnostic::NeighborDown)
-            }
+            (Init | Up, AdminDown) | (Up, Down) => self.enter(Down, Diagnostic::NeighborDown),
             (Down, Down) => self.state = Init,
-            (Down, Init) | (Init, Init | Up) => {
-                (self.state, self.diagnostic) = (Up, Diagnostic::None)
-            }
+            (Down, Init) | (Init, Init | Up) => self.enter(Up, Diagnostic::None),
             _ => {}
         }
     }
@@ -140,15 +146,19 @@ impl Machine {
         if self.expiry().is_some_and(|at| at <= now) {
             self.heard = None;
             if matches!(self.state, Init | Up) {
-                (self.state, self.diagnostic) = (Down, Diagnostic::Expired);
+                self.enter(Down, Diagnostic::Expired);
             }
         }
+
         let desired = desired(self.timers, self.state);
         if self.state != Up {
-            (self.advertised, self.confirmed) = (desired, None);
+            // Only a session that is up needs a Poll Sequence to change its intervals (6.8.3).
+            self.advertised = desired;
+            self.confirmed = None;
         } else if self.confirmed.is_none() && self.advertised != desired {
             self.confirmed = Some(std::mem::replace(&mut self.advertised, desired));
         }
+
         let packet = Packet {
             diagnostic: self.diagnostic as u8,
             state: self.state,
@@ -160,16 +170,22 @@ impl Machine {
             your_discriminator: self.heard.map_or(0, |(packet, _)| packet.my_discriminator),
             intervals: self.advertised,
         };
+
+        // A Poll is answered at once, whatever the transmit timer says.
         if std::mem::take(&mut self.owes_final) {
             return Some(Packet {
                 is_final: true,
                 ..packet
             });
         }
-        let is_news = self.sent.map_or(!self.is_new, |(last, ..)| last != packet);
-        if !is_news && self.next_packet().is_none_or(|at| at > now) {
+
+        // A change is sent at once. A new session waits until it has heard the router, or has
+        // listened long enough.
+        let has_changed = self.sent.map_or(!self.is_new, |(last, ..)| last != packet);
+        if !has_changed && self.next_packet().is_none_or(|at| at > now) {
             return None;
         }
+        // Jitter: the next packet follows after 75 to 100 % of the interval.
         self.sent = Some((packet, now, 75 + random % 26));
         Some(Packet {
             is_poll: self.confirmed.is_some(),
@@ -204,6 +220,7 @@ impl Machine {
             .transmit_us
             .min(self.confirmed.map_or(u32::MAX, |old| old.transmit_us));
         if let Some((packet, _)) = self.heard {
+            // Demand mode and a Required Min RX Interval of 0 both stop periodic packets (6.8.7).
             let is_on_demand = packet.is_demand
                 && (self.state, packet.state) == (Up, Up)
                 && self.confirmed.is_none();

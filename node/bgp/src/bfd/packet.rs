@@ -15,9 +15,9 @@ const MULTIPOINT: u8 = 0x01;
 /// The states of RFC 5880, 6.2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BfdState {
-    /// Switched off, which is no failure.
+    /// Administratively down, which is not a failure.
     AdminDown = 0,
-    /// The other side is not heard.
+    /// No packets arrive from the other side.
     Down = 1,
     /// The other side is heard, but has not yet confirmed that it hears us.
     Init = 2,
@@ -69,6 +69,7 @@ impl Packet {
                 receive_us: word()?,
             },
         };
+
         let is_valid = first >> 5 == VERSION
             && (usize::from(LEN)..=bytes.len()).contains(&len.into())
             && flags & (AUTHENTICATED | MULTIPOINT) == 0

@@ -13,7 +13,7 @@ const SOURCE_PORT_MIN: u16 = 49_152;
 /// Only a packet from the same link can arrive with this TTL (RFC 5082).
 const TTL: u32 = 255;
 /// The traffic class of network control, CS6.
-const CLASS: u32 = 0xc0;
+const TRAFFIC_CLASS: u32 = 0xc0;
 
 pub(super) struct Sockets {
     peer: IpAddr,
@@ -55,6 +55,7 @@ impl Sockets {
 /// fill the socket's queue.
 fn receiver(peer: IpAddr) -> io::Result<UdpSocket> {
     let socket = new(peer)?;
+    // A classic BPF filter that loads the TTL or hop limit, and accepts only 255.
     let ttl_offset = libc::SKF_NET_OFF + if peer.is_ipv4() { 8 } else { 7 };
     socket.attach_filter(&[
         SockFilter::new(
@@ -80,12 +81,15 @@ fn sender(peer: IpAddr) -> io::Result<UdpSocket> {
     if peer.is_ipv4() {
         socket
             .set_ttl_v4(TTL)
-            .and_then(|()| socket.set_tos_v4(CLASS))?;
+            .and_then(|()| socket.set_tos_v4(TRAFFIC_CLASS))?;
     } else {
         socket
             .set_unicast_hops_v6(TTL)
-            .and_then(|()| socket.set_tclass_v6(CLASS))?;
+            .and_then(|()| socket.set_tclass_v6(TRAFFIC_CLASS))?;
     }
+
+    // RFC 5881, 4 requires a source port of 49152 or more, which the ephemeral range does not
+    // ensure.
     let port = (SOURCE_PORT_MIN..=u16::MAX)
         .find(|port| socket.bind(&wildcard(peer, *port).into()).is_ok());
     port.ok_or_else(|| io::Error::other("no free source port"))?;
@@ -93,26 +97,20 @@ fn sender(peer: IpAddr) -> io::Result<UdpSocket> {
 }
 
 fn new(peer: IpAddr) -> io::Result<Socket> {
-    Socket::new(
-        if peer.is_ipv4() {
-            Domain::IPV4
-        } else {
-            Domain::IPV6
-        },
-        Type::DGRAM.nonblocking(),
-        None,
-    )
+    let domain = if peer.is_ipv4() {
+        Domain::IPV4
+    } else {
+        Domain::IPV6
+    };
+    Socket::new(domain, Type::DGRAM.nonblocking(), None)
 }
 
+/// The unspecified address of the peer's family.
 fn wildcard(peer: IpAddr, port: u16) -> SocketAddr {
-    SocketAddr::new(
-        if peer.is_ipv4() {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            Ipv6Addr::UNSPECIFIED.into()
-        },
-        port,
-    )
+    match peer {
+        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, port).into(),
+        IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, port).into(),
+    }
 }
 
 #[cfg(test)]
