@@ -48,6 +48,7 @@ impl Bandwidth {
         let Some(plugin) = plugins.find(|plugin| plugin["type"] == PLUGIN) else {
             return Self::default();
         };
+
         let own = Self::deserialize(plugin).unwrap_or_default();
         if own == Self::default() && plugin["capabilities"][PLUGIN] == true {
             requested
@@ -61,6 +62,9 @@ impl Bandwidth {
         if self.egress_rate != 0 {
             limit(inside, index, self.egress_rate).await?;
         }
+
+        // Only outgoing packets can be queued, so incoming ones take a detour through an IFB
+        // device.
         if self.ingress_rate != 0 {
             let ifb = inside.replace_ifb(IFB).await?;
             limit(inside, ifb, self.ingress_rate).await?;

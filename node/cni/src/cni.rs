@@ -2,20 +2,18 @@
 //! `SPEC.md` of the containernetworking project describes every field and code.
 
 mod config;
-mod handle;
+mod error;
 mod result;
+mod version;
 
-pub(crate) use config::Config;
-pub use handle::handle;
-pub(crate) use result::{AddResult, Address, Interface, Route};
-
-use std::io;
 use std::path::PathBuf;
 
-use serde::Serialize;
+pub(crate) use config::Config;
+pub use error::Error;
+pub(crate) use result::{AddResult, Address, Interface, Route};
+pub(crate) use version::{VERSIONS, version_json};
 
-/// The supported versions, oldest first.
-pub(crate) const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+/// The longest name that the kernel accepts for an interface.
 const NAME_LEN_MAX: usize = 15;
 
 /// One call of the plugin: the `CNI_…` environment variables and standard input.
@@ -40,6 +38,7 @@ impl Request {
     #[must_use]
     pub fn arg(&self, key: &str) -> &str {
         let pairs = self.args.split(';').filter_map(|pair| pair.split_once('='));
+        // If a key is repeated, its last value counts.
         pairs
             .filter(|(name, _)| *name == key)
             .map(|(_, value)| value)
@@ -54,6 +53,7 @@ impl Request {
         if self.container_id.is_empty() || !self.container_id.bytes().enumerate().all(is_id_byte) {
             return Err(Error::environment("CNI_CONTAINERID", &self.container_id));
         }
+
         let bad_name =
             |byte: u8| byte == b'/' || byte == b':' || byte.is_ascii_whitespace() || byte == 0;
         let name = self.ifname.as_str();
@@ -64,6 +64,8 @@ impl Request {
         {
             return Err(Error::environment("CNI_IFNAME", name));
         }
+
+        // The namespace may be gone by the time of DEL.
         if self.netns.as_os_str().is_empty() && self.command != "DEL" {
             return Err(Error::environment("CNI_NETNS", ""));
         }
@@ -71,84 +73,9 @@ impl Request {
     }
 }
 
-fn is_id_byte((place, byte): (usize, u8)) -> bool {
-    byte.is_ascii_alphanumeric() || (place > 0 && matches!(byte, b'_' | b'.' | b'-'))
-}
-
-/// An error as CNI prints it.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize)]
-#[serde(rename_all = "camelCase")]
-#[error("{msg} (CNI code {code}): {details}")]
-pub struct Error {
-    /// The version of the caller's configuration, if it could be read.
-    pub cni_version: String,
-    /// The error code: up to 99 from the specification, above that our own.
-    pub code: u32,
-    /// The error summary.
-    pub msg: String,
-    /// The details.
-    pub details: String,
-}
-
-impl Error {
-    /// The configuration has an unsupported version.
-    pub const INCOMPATIBLE_VERSION: u32 = 1;
-    /// An environment variable is missing or malformed.
-    pub const ENVIRONMENT: u32 = 4;
-    /// A file or the network stack returned an error.
-    pub const IO: u32 = 5;
-    /// Standard input is not JSON of the expected form.
-    pub const DECODE: u32 = 6;
-    /// The configuration holds an invalid value.
-    pub const INVALID_CONFIG: u32 = 7;
-    /// The daemon does not answer at the moment.
-    pub const TRY_AGAIN: u32 = 11;
-    /// STATUS: no pod can be attached now.
-    pub const NOT_AVAILABLE: u32 = 50;
-    /// Our own code: the node's pod CIDR has no free address.
-    pub const POOL_EXHAUSTED: u32 = 100;
-    /// Our own code: CHECK found that an attachment has changed.
-    pub const CHECK_FAILED: u32 = 101;
-
-    /// An error with its code and details.
-    #[must_use]
-    pub fn new(code: u32, msg: impl Into<String>, details: impl Into<String>) -> Self {
-        let cni_version = VERSIONS[3].to_owned();
-        Error {
-            cni_version,
-            code,
-            msg: msg.into(),
-            details: details.into(),
-        }
-    }
-
-    pub(crate) fn environment(name: &str, value: &str) -> Self {
-        let details = if value.is_empty() {
-            "it is not set".to_owned()
-        } else {
-            format!("{value:?} is malformed")
-        };
-        Error::new(
-            Self::ENVIRONMENT,
-            format!("environment variable {name}"),
-            details,
-        )
-    }
-
-    pub(crate) fn io(msg: impl Into<String>, source: &io::Error) -> Self {
-        Error::new(Self::IO, msg, source.to_string())
-    }
-
-    /// The JSON that the plugin prints.
-    #[must_use]
-    pub fn to_json(&self) -> String {
-        serde_json::to_string(self).expect("a struct of strings and numbers always encodes")
-    }
-}
-
-/// The result of VERSION.
-pub(crate) fn version_json(cni_version: &str) -> String {
-    serde_json::json!({ "cniVersion": cni_version, "supportedVersions": VERSIONS }).to_string()
+/// A container ID starts with a letter or a digit.
+fn is_id_byte((index, byte): (usize, u8)) -> bool {
+    byte.is_ascii_alphanumeric() || (index > 0 && matches!(byte, b'_' | b'.' | b'-'))
 }
 
 #[cfg(test)]

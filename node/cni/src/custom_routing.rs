@@ -53,6 +53,7 @@ impl Routing {
                 });
             }
         }
+
         let (own, others): (Vec<_>, Vec<_>) = interfaces
             .routes()
             .await?
@@ -71,17 +72,19 @@ impl Routing {
         })
     }
 
-    /// Whether they must be read again after an event, or after lost events.
+    /// Whether rules and routes must be read again after an event, or after lost events.
     pub(crate) fn is_outdated_by(&self, event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
         match &event.payload {
             NetlinkPayload::InnerMessage(NewRoute(route) | DelRoute(route)) => {
                 route.header.protocol == PROTOCOL || self.is_overridden_by(route)
             }
             NetlinkPayload::InnerMessage(message) => matches!(message, NewRule(_) | DelRule(_)),
+            // Events were lost.
             _ => true,
         }
     }
 
+    /// Whether a route of someone else covers a part of a pod CIDR.
     fn is_overridden_by(&self, route: &RouteMessage) -> bool {
         use RouteAttribute::{Gateway, Metrics, MultiPath, Via};
         let Some(to) = prefix(route) else {
@@ -91,14 +94,18 @@ impl Routing {
         else {
             return false;
         };
-        let is_of_local_pod = *own == RouteType::Unreachable
+
+        // The host routes to local pods lack Skep's protocol number, so they are recognized by
+        // their shape.
+        let is_local_pod_route = *own == RouteType::Unreachable
             && route.header.kind == RouteType::Unicast
             && to.prefix_len() == to.max_prefix_len()
             && !route
                 .attributes
                 .iter()
                 .any(|one| matches!(one, Gateway(_) | Via(_) | MultiPath(_) | Metrics(_)));
-        !is_of_local_pod
+        // The kernel's own routes and cached path MTUs are not the administrator's.
+        !is_local_pod_route
             && route.header.protocol != RouteProtocol::Kernel
             && !route.header.flags.contains(RouteFlags::Cloned)
     }

@@ -30,14 +30,15 @@ pub struct Install {
 }
 
 impl Install {
-    /// Installs `program` under the plugins' names. Must happen before the first pod starts.
+    /// Installs `binary` under the plugins' names. Must happen before the first pod starts.
     ///
     /// # Errors
     /// The directory is not writable.
-    pub fn install_plugins(&self, program: &Path) -> io::Result<()> {
+    pub fn install_plugins(&self, binary: &Path) -> io::Result<()> {
         fs::create_dir_all(&self.bin_dir)?;
         let has_other_loopback = self.has_other_loopback();
-        install(program, &self.bin_dir.join(PLUGIN))?;
+        install(binary, &self.bin_dir.join(PLUGIN))?;
+        // The standard loopback plugin may be in use by other networks.
         if has_other_loopback {
             return Ok(());
         }
@@ -74,6 +75,7 @@ impl Install {
         if offers_gc {
             list["cniVersions"] = json!(["0.4.0", "1.0.0", "1.1.0"]);
         }
+
         // Installers that chain a plugin format the file in their own way, and watch it.
         if self.installed() == list {
             return Ok(());
@@ -169,38 +171,41 @@ fn remove(path: &Path) -> io::Result<()> {
 
 /// Creates a hard link if the file system allows it, otherwise a copy. It gets a temporary name
 /// first, because the old binary may be running.
-fn install(program: &Path, to: &Path) -> io::Result<()> {
-    let fresh = to.with_extension("new");
-    let _ = fs::remove_file(&fresh);
-    if is_installed(program, to).unwrap_or(false) {
+fn install(binary: &Path, to: &Path) -> io::Result<()> {
+    let temporary = to.with_extension("new");
+    let _ = fs::remove_file(&temporary);
+    if is_installed(binary, to).unwrap_or(false) {
         return Ok(());
     }
-    if fs::hard_link(program, &fresh).is_err() {
+
+    if fs::hard_link(binary, &temporary).is_err() {
         // A partial copy would occupy the rest of the disk.
-        fs::copy(program, &fresh).inspect_err(|_| drop(fs::remove_file(&fresh)))?;
-        fs::set_permissions(&fresh, fs::Permissions::from_mode(0o755))?;
+        fs::copy(binary, &temporary).inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+        fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755))?;
     }
-    fs::rename(&fresh, to)
+    fs::rename(&temporary, to)
 }
 
-/// Whether `to` is `program`, or a copy of it on another file system.
-fn is_installed(program: &Path, to: &Path) -> io::Result<bool> {
+/// Whether `to` is `binary`, or a copy of it on another file system.
+fn is_installed(binary: &Path, to: &Path) -> io::Result<bool> {
     const CHUNK_BYTES: u64 = 1 << 16;
-    let mut program = fs::File::open(program)?;
+    let mut binary = fs::File::open(binary)?;
     let mut to = fs::File::open(to)?;
-    let wanted = program.metadata()?;
+    let wanted = binary.metadata()?;
     let installed = to.metadata()?;
     if (wanted.dev(), wanted.ino()) == (installed.dev(), installed.ino()) {
         return Ok(true);
     }
+    // On the same file system a hard link is possible, and better than an equal copy.
     if wanted.dev() == installed.dev() || wanted.len() != installed.len() {
         return Ok(false);
     }
+
     let mut ours = vec![0; CHUNK_BYTES as usize];
     let mut theirs = vec![0; CHUNK_BYTES as usize];
     for offset in (0..wanted.len()).step_by(CHUNK_BYTES as usize) {
         let len = (wanted.len() - offset).min(CHUNK_BYTES) as usize;
-        program.read_exact(&mut ours[..len])?;
+        binary.read_exact(&mut ours[..len])?;
         to.read_exact(&mut theirs[..len])?;
         if ours != theirs {
             return Ok(false);

@@ -1,4 +1,4 @@
-//! Interfaces, addresses, routes and neighbours of one network namespace, through rtnetlink.
+//! Interfaces, addresses, routes and neighbors of one network namespace, through rtnetlink.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -45,7 +45,7 @@ pub(crate) struct Pair<'a> {
     pub(crate) gso: GsoMax,
 }
 
-/// The largest buffers of segments that an interface accepts, in bytes. More than 64 KiB is BIG
+/// The maximum GSO packet sizes of an interface, in bytes. More than 64 KiB is BIG
 /// TCP.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct GsoMax {
@@ -80,9 +80,9 @@ pub(crate) struct Interface {
     pub(crate) kind: Option<String>,
     /// The UDP port of a VXLAN device.
     pub(crate) port: Option<u16>,
-    /// The bridge or bond whose port it is.
+    /// The index of its bridge or bond, if it is a port of one.
     pub(crate) controller: Option<u32>,
-    /// Whether it is up, and no port of a bridge or a bond.
+    /// Whether it is up, and not a port of a bridge or a bond.
     pub(crate) may_have_routes: bool,
 }
 
@@ -115,6 +115,7 @@ impl Interfaces {
         pod_end
             .attributes
             .extend(end(pair.pod_mac).into_iter().chain(pair.gso.attributes()));
+
         let mut message = if is_netkit {
             let data = InfoData::Netkit(vec![
                 InfoNetkit::Mode(NetkitMode::L2),
@@ -159,6 +160,12 @@ impl Interfaces {
         }
     }
 
+    /// The interface with this name, which must exist.
+    pub(crate) async fn require(&self, name: &str) -> io::Result<Interface> {
+        let interface = self.get(name).await?;
+        interface.ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
     pub(crate) async fn list(&self) -> io::Result<Vec<Interface>> {
         self.handle
             .link()
@@ -191,8 +198,7 @@ impl Interfaces {
             .await
     }
 
-    /// As [`Interfaces::add_address`]. Packets to other hosts never have this address as their
-    /// source.
+    /// Adds an address with host scope, which is never the source of packets to other hosts.
     pub(crate) async fn add_host_address(&self, index: u32, address: IpAddr) -> io::Result<()> {
         self.add_with_scope(index, address, AddressScope::Host)
             .await
@@ -249,10 +255,10 @@ impl Interfaces {
 
     /// The interface's global addresses, except tentative ones. Each family is sorted from the
     /// oldest to the newest, then the deprecated and secondary addresses.
-    pub(crate) async fn addresses_beyond(&self, index: u32) -> io::Result<Vec<IpAddr>> {
+    pub(crate) async fn global_addresses(&self, index: u32) -> io::Result<Vec<IpAddr>> {
         const UNUSABLE: AddressHeaderFlags =
             AddressHeaderFlags::Tentative.union(AddressHeaderFlags::Dadfailed);
-        const PASSING: AddressHeaderFlags =
+        const NOT_PREFERRED: AddressHeaderFlags =
             AddressHeaderFlags::Deprecated.union(AddressHeaderFlags::Secondary);
         let mut found: Vec<(bool, IpAddr)> = Vec::new();
         for message in self.address_messages(index).await? {
@@ -260,14 +266,16 @@ impl Interfaces {
             if matches!(header.scope, AddressScope::Universe | AddressScope::Site)
                 && !header.flags.intersects(UNUSABLE)
             {
-                found
-                    .extend(own_address(&message).map(|ip| (header.flags.intersects(PASSING), ip)));
+                found.extend(
+                    own_address(&message).map(|ip| (header.flags.intersects(NOT_PREFERRED), ip)),
+                );
             }
         }
+
         // The kernel lists the newest IPv6 address first.
-        let (four, six): (Vec<_>, Vec<_>) = found.into_iter().partition(|(_, ip)| ip.is_ipv4());
-        let mut found: Vec<_> = four.into_iter().chain(six.into_iter().rev()).collect();
-        found.sort_by_key(|(is_passing, _)| *is_passing);
+        let (v4, v6): (Vec<_>, Vec<_>) = found.into_iter().partition(|(_, ip)| ip.is_ipv4());
+        let mut found: Vec<_> = v4.into_iter().chain(v6.into_iter().rev()).collect();
+        found.sort_by_key(|(is_not_preferred, _)| *is_not_preferred);
         Ok(found.into_iter().map(|(_, ip)| ip).collect())
     }
 
@@ -397,7 +405,7 @@ impl Interfaces {
             .execute()
             .await
             .map_err(into_io)?;
-        Ok(self.get(name).await?.ok_or(io::ErrorKind::NotFound)?.index)
+        Ok(self.require(name).await?.index)
     }
 
     /// Passes all packets that an interface receives through the queue of an IFB device.
@@ -434,15 +442,18 @@ impl Interfaces {
         // `struct tc_tbf_qopt`: two `tc_ratespec` of 12 bytes, then `limit`, `buffer` and `mtu`.
         let mut parameters = vec![0; 36];
         parameters[1] = TC_LINKLAYER_ETHERNET;
+        // The rate has only 32 bits here. `TCA_TBF_RATE64` has the whole value.
         parameters[8..12]
             .copy_from_slice(&u32::try_from(bytes_per_s).unwrap_or(u32::MAX).to_ne_bytes());
         parameters[24..28].copy_from_slice(&burst_bytes.saturating_mul(2).to_ne_bytes());
+
         let options = [
             (TCA_TBF_PARMS, parameters),
             (TCA_TBF_RATE64, bytes_per_s.to_ne_bytes().to_vec()),
             (TCA_TBF_BURST, burst_bytes.to_ne_bytes().to_vec()),
         ];
         let options = options.map(|(kind, value)| TcOption::Other(DefaultNla::new(kind, value)));
+
         let mut qdisc = TcMessage::with_index(index.cast_signed());
         qdisc.header.parent = TcHandle::ROOT;
         qdisc.attributes = vec![
@@ -453,6 +464,7 @@ impl Interfaces {
         request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE;
         let mut replies = self.handle.clone().request(request).map_err(into_io)?;
         match replies.next().await.map(|reply| reply.payload) {
+            // An error message without a code is the acknowledgement.
             Some(NetlinkPayload::Error(error)) if error.code.is_some() => Err(error.to_io()),
             _ => Ok(()),
         }
@@ -471,6 +483,7 @@ impl Interfaces {
     /// Sets the MTU and the GSO sizes of an end of a pod's pair.
     pub(crate) async fn resize(&self, index: u32, mtu: u32, gso: GsoMax) -> io::Result<()> {
         let mut message = LinkUnspec::new_with_index(index).mtu(mtu).build();
+        // Unlike a new interface, this one may have larger sizes that must be reset.
         let [v6, v4] = [gso.v6, gso.v4].map(|size| size.max(GSO_MAX_DEFAULT));
         message.attributes.extend([
             LinkAttribute::GsoMaxSize(v6),
@@ -484,8 +497,8 @@ impl Interfaces {
             .map_err(into_io)
     }
 
-    /// Adds a permanent neighbour entry.
-    pub(crate) async fn add_neighbour(
+    /// Adds a permanent neighbor entry.
+    pub(crate) async fn add_neighbor(
         &self,
         index: u32,
         address: IpAddr,
@@ -516,10 +529,13 @@ impl Interfaces {
             Err(error) => return Err(into_io(error)),
         };
         Ok(route.and_then(|route| {
-            route.attributes.into_iter().find_map(|one| match one {
-                RouteAttribute::Gateway(RouteAddress::Inet6(gateway)) => Some(gateway),
-                _ => None,
-            })
+            route
+                .attributes
+                .into_iter()
+                .find_map(|attribute| match attribute {
+                    RouteAttribute::Gateway(RouteAddress::Inet6(gateway)) => Some(gateway),
+                    _ => None,
+                })
         }))
     }
 
@@ -538,13 +554,13 @@ impl Interfaces {
             .iter()
             .find(|route| route.header.destination_prefix_length == 0);
         let index = default.and_then(|route| {
-            route.attributes.iter().find_map(|one| {
-                if let RouteAttribute::Oif(index) = one {
-                    Some(*index)
-                } else {
-                    None
-                }
-            })
+            route
+                .attributes
+                .iter()
+                .find_map(|attribute| match attribute {
+                    RouteAttribute::Oif(index) => Some(*index),
+                    _ => None,
+                })
         });
         let Some(index) = index else { return Ok(None) };
         Ok(self
@@ -575,36 +591,36 @@ pub(crate) const fn host_prefix_len(address: IpAddr) -> u8 {
 
 /// The interface's own address. On a point-to-point link, `Address` holds the peer's.
 fn own_address(message: &AddressMessage) -> Option<IpAddr> {
-    let local = message.attributes.iter().find_map(|one| {
-        if let AddressAttribute::Local(ip) = one {
-            Some(*ip)
-        } else {
-            None
-        }
-    });
-    let only = || {
-        message.attributes.iter().find_map(|one| {
-            if let AddressAttribute::Address(ip) = one {
-                Some(*ip)
-            } else {
-                None
-            }
-        })
+    let local = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            AddressAttribute::Local(ip) => Some(*ip),
+            _ => None,
+        });
+    let address = || {
+        message
+            .attributes
+            .iter()
+            .find_map(|attribute| match attribute {
+                AddressAttribute::Address(ip) => Some(*ip),
+                _ => None,
+            })
     };
-    local.or_else(only)
+    local.or_else(address)
 }
 
 fn decode_interface(message: &LinkMessage) -> Interface {
-    let kind = message.attributes.iter().find_map(|one| match one {
-        LinkAttribute::LinkInfo(infos) => infos.iter().find_map(|info| {
-            if let LinkInfo::Kind(kind) = info {
-                Some(kind.to_string())
-            } else {
-                None
-            }
-        }),
-        _ => None,
-    });
+    let kind = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::LinkInfo(infos) => infos.iter().find_map(|info| match info {
+                LinkInfo::Kind(kind) => Some(kind.to_string()),
+                _ => None,
+            }),
+            _ => None,
+        });
     // Packets keep outer headers at other tunnels, such as those of IPsec and of multipoint GRE.
     let has_known_header = match kind.as_deref() {
         Some("ipip" | "sit" | "ip6tnl") => true,
@@ -615,6 +631,7 @@ fn decode_interface(message: &LinkMessage) -> Interface {
             LinkLayerType::Ether | LinkLayerType::None
         ),
     };
+
     let index = message.header.index;
     let mut interface = Interface {
         index,
@@ -636,10 +653,11 @@ fn decode_interface(message: &LinkMessage) -> Interface {
             LinkAttribute::GsoMaxSize(size) => interface.gso.v6 = *size,
             LinkAttribute::GsoIpv4MaxSize(size) => interface.gso.v4 = *size,
             LinkAttribute::Controller(index) => {
-                (interface.controller, interface.may_have_routes) = (Some(*index), false);
+                interface.controller = Some(*index);
+                interface.may_have_routes = false;
             }
             LinkAttribute::Address(bytes) => {
-                interface.mac = bytes.as_slice().try_into().ok().map(Mac)
+                interface.mac = bytes.as_slice().try_into().ok().map(Mac);
             }
             _ => {}
         }
@@ -651,12 +669,9 @@ fn vxlan_port(info: &LinkInfo) -> Option<u16> {
     let LinkInfo::Data(InfoData::Vxlan(fields)) = info else {
         return None;
     };
-    fields.iter().find_map(|field| {
-        if let InfoVxlan::Port(port) = field {
-            Some(*port)
-        } else {
-            None
-        }
+    fields.iter().find_map(|field| match field {
+        InfoVxlan::Port(port) => Some(*port),
+        _ => None,
     })
 }
 

@@ -30,17 +30,17 @@ impl Pools {
     /// Allocates an address from each range. If a range is full, returns that range and allocates
     /// nothing.
     pub(crate) fn allocate(&mut self) -> Result<Vec<IpAddr>, IpNet> {
-        let mut given = Vec::new();
-        for at in 0..self.pools.len() {
-            match self.pools[at].allocate() {
-                Some(address) => given.push(address),
+        let mut allocated = Vec::new();
+        for index in 0..self.pools.len() {
+            match self.pools[index].allocate() {
+                Some(address) => allocated.push(address),
                 None => {
-                    self.release(&given);
-                    return Err(self.pools[at].range);
+                    self.release(&allocated);
+                    return Err(self.pools[index].range);
                 }
             }
         }
-        Ok(given)
+        Ok(allocated)
     }
 
     pub(crate) fn release(&mut self, addresses: &[IpAddr]) {
@@ -57,7 +57,7 @@ impl Pools {
             .collect()
     }
 
-    /// For messages.
+    /// The ranges as text, for error messages.
     pub(crate) fn ranges(&self) -> String {
         self.pools
             .iter()
@@ -92,11 +92,12 @@ impl Pool {
         let (first, end) = self.bounds();
         let start = match self.last_allocated {
             Some(last) if (first..end).contains(&last) => last + 1,
+            // Wraps around after the last address, and starts anew if the range has changed.
             _ => first,
         };
         let found = (start..=end)
             .chain(first..start)
-            .find(|one| !self.taken.contains(one))?;
+            .find(|candidate| !self.taken.contains(candidate))?;
         self.taken.insert(found);
         self.last_allocated = Some(found);
         Some(self.address(found))
@@ -114,6 +115,7 @@ impl Pool {
         let first = number(self.range.network());
         let last = number(self.range.broadcast());
         let is_v4 = matches!(self.range, IpNet::V4(_));
+        // A range of one or two addresses has none to spare (RFC 3021).
         if self.range.max_prefix_len() - self.range.prefix_len() < 2 {
             return (first, last);
         }
@@ -214,9 +216,9 @@ mod tests {
             let mut leased: Vec<Vec<IpAddr>> = Vec::new();
             for (step, index) in steps {
                 match step {
-                    0 => if let Ok(given) = pools.allocate() {
-                        prop_assert!(leased.iter().flatten().all(|one| !given.contains(one)), "{given:?} twice");
-                        leased.push(given);
+                    0 => if let Ok(allocated) = pools.allocate() {
+                        prop_assert!(leased.iter().flatten().all(|one| !allocated.contains(one)), "{allocated:?} twice");
+                        leased.push(allocated);
                     },
                     1 if !leased.is_empty() => {
                         let gone = leased.swap_remove(index.index(leased.len()));

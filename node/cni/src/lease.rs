@@ -205,11 +205,12 @@ impl Leases {
             leases: next.values().cloned().collect(),
         };
         let bytes = serde_json::to_vec_pretty(&stored).map_err(io::Error::other)?;
-        let fresh = self.path.with_added_extension("new");
+
+        let temporary = self.path.with_added_extension("new");
         self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
         // A partial file would occupy the rest of the disk.
-        fs::write(&fresh, bytes).inspect_err(|_| drop(fs::remove_file(&fresh)))?;
-        fs::rename(fresh, &self.path)?;
+        fs::write(&temporary, bytes).inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+        fs::rename(temporary, &self.path)?;
         self.by_key = next;
         Ok(())
     }

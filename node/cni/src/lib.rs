@@ -6,9 +6,9 @@
 //! the network configuration.
 //!
 //! On `eth0` a pod has one address from each of the node's pod CIDRs, as a /32 or /128. Its default
-//! routes use the gateways 169.254.1.1 and fe80::1. Their MAC address is a permanent neighbour
-//! entry: that of the pod's interface on the node. The node has a route and a permanent neighbour
-//! entry for each pod address. So neither side sends ARP or neighbour discovery.
+//! routes use the gateways 169.254.1.1 and fe80::1. Their MAC address is a permanent neighbor
+//! entry: that of the pod's interface on the node. The node has a route and a permanent neighbor
+//! entry for each pod address. So neither side sends ARP or neighbor discovery.
 //! [`Network::sync_routes`] writes the routes to other nodes' pods, and [`ensure_overlay`] creates
 //! the tunnel device. [`WireGuard`] encrypts its packets.
 //!
@@ -29,6 +29,7 @@
 mod bandwidth;
 mod cni;
 mod custom_routing;
+mod handle;
 mod install;
 mod interface;
 mod ipam;
@@ -39,27 +40,25 @@ mod netns;
 mod network;
 mod overlay;
 mod plugin;
+mod pod_interface;
 mod route;
 mod route_mtu;
 mod service;
 mod sysctl;
 mod uplink;
+mod v1;
 mod wireguard;
 
-/// The protocol between plugin and daemon, generated from `proto/`.
-#[allow(missing_docs, unreachable_pub, clippy::all)]
-pub(crate) mod v1 {
-    tonic::include_proto!("skep.cni.v1");
-}
-
-pub use cni::{Error as CniError, Request as CniRequest, handle as handle_cni};
+pub use cni::{Error as CniError, Request as CniRequest};
+pub use handle::handle as handle_cni;
 pub use install::Install;
 pub use lease::{Attachment, AttachmentKey, PortMapping};
 pub use loopback::{add_loopback_address, remove_loopback_address};
-pub use mac::Mac;
-pub use network::{Endpoints, HOST_PREFIX, Network, OpenError, Options, remove_pod_interfaces};
+pub use mac::{Mac, ParseMacError};
+pub use network::{Endpoints, Network, OpenError, Options};
 pub use overlay::{OVERHEAD_V4, OVERHEAD_V6, OVERLAY, ensure_overlay, remove_overlay};
 pub use plugin::{LOOPBACK, PLUGIN, is_plugin, plugin_main};
+pub use pod_interface::{HOST_PREFIX, remove_pod_interfaces};
 pub use route::{RouteRefused, RoutesApplied, remove_routes};
 pub use service::CniService;
 pub use sysctl::{Sysctls, accept_router_advertisements};

@@ -14,10 +14,7 @@ const LOOPBACK: &str = "lo";
 /// A netlink request fails.
 pub async fn add_loopback_address(address: IpAddr) -> io::Result<()> {
     let interfaces = Interfaces::connect(&Netns::current()?).await?;
-    let loopback = interfaces
-        .get(LOOPBACK)
-        .await?
-        .ok_or(io::ErrorKind::NotFound)?;
+    let loopback = interfaces.require(LOOPBACK).await?;
     interfaces.add_host_address(loopback.index, address).await
 }
 
@@ -27,9 +24,6 @@ pub async fn add_loopback_address(address: IpAddr) -> io::Result<()> {
 /// A netlink request fails.
 pub async fn remove_loopback_address(address: IpAddr) -> io::Result<()> {
     let interfaces = Interfaces::connect(&Netns::current()?).await?;
-    let loopback = interfaces
-        .get(LOOPBACK)
-        .await?
-        .ok_or(io::ErrorKind::NotFound)?;
+    let loopback = interfaces.require(LOOPBACK).await?;
     interfaces.remove_address(loopback.index, address).await
 }

@@ -11,6 +11,11 @@ use serde::{Deserialize, Serialize};
 #[serde(into = "String", try_from = "String")]
 pub struct Mac(pub [u8; 6]);
 
+/// The text is not a MAC address.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid MAC address {0:?}: expected the form 0a:00:00:00:00:01")]
+pub struct ParseMacError(String);
+
 /// The second byte of the addresses of both ends of a veth pair. The first byte marks them as
 /// locally administered.
 const POD: u8 = 0x70;
@@ -31,6 +36,7 @@ impl Mac {
     fn local(kind: u8, address: IpAddr) -> Self {
         let [a, b, c, d] = match address {
             IpAddr::V4(address) => address.octets(),
+            // The low 32 bits differ between the pods of one node.
             IpAddr::V6(address) => (u128::from(address) as u32).to_be_bytes(),
         };
         Mac([0x0a, kind, a, b, c, d])
@@ -57,35 +63,32 @@ impl From<Mac> for String {
 }
 
 impl TryFrom<String> for Mac {
-    type Error = String;
+    type Error = ParseMacError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, ParseMacError> {
         text.parse()
     }
 }
 
 impl FromStr for Mac {
-    type Err = String;
+    type Err = ParseMacError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ParseMacError> {
+        let invalid = || ParseMacError(text.to_owned());
         let mut bytes = [0; 6];
         let mut parts = text.split(':');
         for byte in &mut bytes {
             let part = parts.next().filter(|part| part.len() == 2);
             *byte = part
                 .and_then(|part| u8::from_str_radix(part, 16).ok())
-                .ok_or_else(|| bad(text))?;
+                .ok_or_else(invalid)?;
         }
         if parts.next().is_some() {
-            Err(bad(text))
+            Err(invalid())
         } else {
             Ok(Mac(bytes))
         }
     }
-}
-
-fn bad(text: &str) -> String {
-    format!("invalid MAC address {text:?}: expected the form 0a:00:00:00:00:01")
 }
 
 #[cfg(test)]

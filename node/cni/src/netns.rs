@@ -40,7 +40,7 @@ impl Netns {
     {
         let file = Arc::clone(&self.file);
         let runtime = tokio::runtime::Handle::current();
-        let (answer, answered) = tokio::sync::oneshot::channel();
+        let (sender, receiver) = tokio::sync::oneshot::channel();
         let inside = move || {
             setns(file.as_fd(), CloneFlags::CLONE_NEWNET)?;
             let _entered = runtime.enter();
@@ -50,9 +50,9 @@ impl Netns {
             .name("netns".to_owned())
             .spawn(move || {
                 // The caller may have gone away.
-                let _ = answer.send(inside());
+                let _ = sender.send(inside());
             })?;
-        answered
+        receiver
             .await
             .map_err(|_| io::Error::other("the thread in the network namespace panicked"))?
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,14 +18,9 @@ use crate::ipam::Pools;
 use crate::lease::{Attachment, AttachmentKey, Leases, PortMapping};
 use crate::mac::Mac;
 use crate::netns::Netns;
+use crate::pod_interface::{self, HOST_PREFIX, attach_pod_end, host_ifname};
 use crate::sysctl;
 
-/// The gateways of every pod's default routes. No host has these addresses: each pod has a
-/// permanent neighbour entry for them.
-const GATEWAY_V4: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
-const GATEWAY_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
-/// The prefix of the names of pod interfaces on the node.
-pub const HOST_PREFIX: &str = "skp";
 /// The default MTU of Ethernet.
 const MTU_DEFAULT: u32 = 1500;
 
@@ -128,48 +123,51 @@ impl Network {
     /// # Errors
     /// The namespace, the lease file or a kernel setting is not usable.
     pub async fn open(options: Options, endpoints: Arc<dyn Endpoints>) -> Result<Self, OpenError> {
-        let at = |what: &str| {
+        let failed = |what: &str| {
             let what = what.to_owned();
             move |source: io::Error| OpenError { what, source }
         };
         let node = match &options.netns {
             Some(path) => {
-                Netns::open(path).map_err(at(&format!("namespace {}", path.display())))?
+                Netns::open(path).map_err(failed(&format!("namespace {}", path.display())))?
             }
-            None => Netns::current().map_err(at("own namespace"))?,
+            None => Netns::current().map_err(failed("own namespace"))?,
         };
         let v6 = options.pod_cidrs.iter().any(|range| range.addr().is_ipv6());
         node.run(move || sysctl::prepare_node(v6))
             .await
-            .map_err(at("kernel settings"))?;
+            .map_err(failed("kernel settings"))?;
         let interfaces = Interfaces::connect(&node)
             .await
-            .map_err(at("netlink socket"))?;
+            .map_err(failed("netlink socket"))?;
+
         let uplink = uplink(&interfaces, options.interface.as_deref())
             .await
-            .map_err(at("MTU of the uplink"))?;
-        let mtu = options.mtu.unwrap_or_else(|| {
-            uplink
-                .as_ref()
-                .map_or(MTU_DEFAULT, |interface| interface.mtu)
-                - options.mtu_overhead
-        });
+            .map_err(failed("MTU of the uplink"))?;
+        let uplink_mtu = uplink
+            .as_ref()
+            .map_or(MTU_DEFAULT, |interface| interface.mtu);
+        let mtu = options
+            .mtu
+            .unwrap_or_else(|| uplink_mtu - options.mtu_overhead);
         // Pods use BIG TCP if the operator has enabled it on the uplink. Few kernels can tunnel it.
         let gso = uplink
             .filter(|_| options.mtu_overhead == 0)
             .map(|interface| interface.gso)
             .unwrap_or_default();
+
         let lease_path = options.lease_file.clone();
-        let all_interfaces = interfaces.list().await.map_err(at("interfaces"))?;
+        let all_interfaces = interfaces.list().await.map_err(failed("interfaces"))?;
         let has_pods = all_interfaces
             .iter()
             .any(|interface| interface.name.starts_with(HOST_PREFIX));
         let (leases, last) = Leases::load(options.lease_file, has_pods)
-            .map_err(at(&format!("lease file {}", lease_path.display())))?;
+            .map_err(failed(&format!("lease file {}", lease_path.display())))?;
         let taken = leases
             .iter()
             .flat_map(|lease| lease.addresses.iter().copied());
         let pools = Pools::new(&options.pod_cidrs, taken, &last);
+
         let (sender, published) = watch::channel(Vec::new());
         let state = State {
             pools,
@@ -177,24 +175,22 @@ impl Network {
             published: sender,
         };
         state.publish();
-        let state = Mutex::new(state);
-        let node_ips = options.node_ips;
-        let netkit = AtomicBool::new(options.netkit);
+
         let network = Network {
             node,
             interfaces,
-            node_ips,
+            node_ips: options.node_ips,
             mtu,
             gso,
-            netkit,
+            netkit: AtomicBool::new(options.netkit),
             endpoints,
-            state,
+            state: Mutex::new(state),
             published,
         };
         network
             .adopt()
             .await
-            .map_err(at("interfaces of an earlier daemon"))?;
+            .map_err(failed("interfaces of an earlier daemon"))?;
         Ok(network)
     }
 
@@ -223,15 +219,17 @@ impl Network {
         self.garbage_collect(&BTreeSet::new()).await
     }
 
+    /// Reconciles the leases of an earlier daemon with the interfaces in the kernel.
     async fn adopt(&self) -> io::Result<()> {
         let mut state = self.state.lock().await;
         let interfaces = self.interfaces.list().await?;
         let leases: Vec<Attachment> = state.leases.iter().cloned().collect();
         for lease in leases {
-            let there = |interface: &Interface| {
+            let is_leased = |interface: &Interface| {
                 interface.name == lease.host_ifname && interface.index == lease.host_ifindex
             };
-            if !interfaces.iter().any(there) {
+            // The kernel removes a veth pair with the pod's network namespace.
+            if !interfaces.iter().any(is_leased) {
                 tracing::info!(
                     container_id = lease.container_id,
                     addresses = ?lease.addresses,
@@ -240,6 +238,8 @@ impl Network {
                 state.release_lease(&lease)?;
                 continue;
             }
+
+            // One pod that cannot be adopted must not keep the node from starting.
             if let Err(error) = self.endpoints.attached(&lease) {
                 tracing::error!(
                     addresses = ?lease.addresses,
@@ -247,6 +247,7 @@ impl Network {
                     "failed to add endpoint to the datapath"
                 );
             }
+
             if lease.mtu != self.mtu {
                 match self.resize(&lease).await {
                     Ok(()) => state.record_lease(&Attachment {
@@ -263,15 +264,14 @@ impl Network {
                 }
             }
         }
-        for interface in interfaces
-            .iter()
-            .filter(|interface| interface.name.starts_with(HOST_PREFIX))
-        {
-            if !state
+
+        // An ADD that was interrupted leaves an interface without a lease.
+        for interface in &interfaces {
+            let has_lease = state
                 .leases
                 .iter()
-                .any(|lease| lease.host_ifindex == interface.index)
-            {
+                .any(|lease| lease.host_ifindex == interface.index);
+            if interface.name.starts_with(HOST_PREFIX) && !has_lease {
                 tracing::info!(
                     interface = interface.name,
                     "removing an interface without a pod"
@@ -285,10 +285,7 @@ impl Network {
     /// Gives a running pod the current MTU, after a change of routing or encryption.
     async fn resize(&self, lease: &Attachment) -> io::Result<()> {
         let inside = Interfaces::connect(&Netns::open(&lease.netns)?).await?;
-        let interface = inside
-            .get(&lease.ifname)
-            .await?
-            .ok_or(io::ErrorKind::NotFound)?;
+        let interface = inside.require(&lease.ifname).await?;
         inside.resize(interface.index, self.mtu, self.gso).await?;
         self.interfaces
             .resize(lease.host_ifindex, self.mtu, self.gso)
@@ -298,6 +295,7 @@ impl Network {
     /// Whether a pod could be attached now.
     pub(crate) async fn status(&self) -> Result<(), cni::Error> {
         let range = self.state.lock().await.pools.ranges();
+        // Any request shows whether the netlink socket still works.
         match self.interfaces.get("lo").await {
             Ok(_) => Ok(()),
             Err(error) => Err(cni::Error::new(
@@ -313,11 +311,17 @@ impl Network {
         let interfaces = self.connect().await?;
         let mut state = self.state.lock().await;
         if let Some(lease) = state.leases.get(&pod.key).cloned() {
-            if lease.netns == pod.netns && self.verify_attachment(&lease).await.is_ok() {
+            if lease.netns == pod.netns
+                && pod_interface::verify(&self.interfaces, &lease)
+                    .await
+                    .is_ok()
+            {
                 return Ok(lease);
             }
+            // The sandbox has a new namespace, or its interface was changed: start again.
             self.detach(&interfaces, &mut state, &lease).await?;
         }
+
         let netns = Netns::open(&pod.netns).map_err(|error| {
             cni::Error::io(format!("network namespace {}", pod.netns.display()), &error)
         })?;
@@ -329,9 +333,10 @@ impl Network {
                 details,
             )
         })?;
+
         let bandwidth = pod.bandwidth;
         let mut attachment = self.new_attachment(pod, addresses);
-        let made = match self
+        let attached = match self
             .attach(&interfaces, &mut attachment, &netns, bandwidth)
             .await
         {
@@ -340,11 +345,13 @@ impl Network {
                 .map_err(|error| cni::Error::io("lease file", &error)),
             Err(error) => Err(error),
         };
-        if let Err(error) = made {
+        // The runtime learns no address, so nothing of this pod may remain.
+        if let Err(error) = attached {
             self.roll_back(&attachment).await;
             state.pools.release(&attachment.addresses);
             return Err(error);
         }
+
         tracing::debug!(
             container_id = attachment.container_id,
             addresses = ?attachment.addresses,
@@ -379,6 +386,7 @@ impl Network {
                 details,
             )
         };
+
         let lease = state
             .leases
             .get(key)
@@ -389,7 +397,9 @@ impl Network {
                 lease.netns.display()
             )));
         }
-        self.verify_attachment(lease).await.map_err(failed)?;
+        pod_interface::verify(&self.interfaces, lease)
+            .await
+            .map_err(|mismatch| failed(mismatch.to_string()))?;
         Ok(lease.clone())
     }
 
@@ -405,6 +415,7 @@ impl Network {
             .filter(|lease| !valid.contains(&lease.key()))
             .cloned()
             .collect();
+
         let mut outcome = Ok(());
         for lease in stale {
             let removed = self.detach(&self.interfaces, &mut state, &lease).await;
@@ -445,6 +456,7 @@ impl Network {
         }
     }
 
+    /// Creates the interface pair, configures both ends, and adds the pod to the datapath.
     async fn attach(
         &self,
         interfaces: &Interfaces,
@@ -468,6 +480,7 @@ impl Network {
                 .await
                 .map_err(failed("stale interface"))?;
         }
+
         let pair = Pair {
             host_ifname: &host_ifname,
             host_mac: attachment.host_mac,
@@ -488,6 +501,7 @@ impl Network {
             added => added,
         }
         .map_err(failed("interface pair"))?;
+
         let interface = interfaces
             .get(&host_ifname)
             .await
@@ -501,6 +515,8 @@ impl Network {
         attach_pod_end(attachment, netns, bandwidth)
             .await
             .map_err(failed("interface in the pod"))?;
+
+        // From here on, a rollback also removes the pod from the datapath.
         attachment.host_ifindex = index;
         self.endpoints.attached(attachment).map_err(|error| {
             cni::Error::new(
@@ -528,7 +544,7 @@ impl Network {
                 .add_host_route(address, index, self.node_ip(address))
                 .await?;
             interfaces
-                .add_neighbour(index, address, attachment.pod_mac)
+                .add_neighbor(index, address, attachment.pod_mac)
                 .await?;
         }
         Ok(())
@@ -571,6 +587,7 @@ impl Network {
         state: &mut State,
         lease: &Attachment,
     ) -> Result<(), cni::Error> {
+        // DEL goes on after an error, or the pod could never be deleted.
         if let Err(error) = self.endpoints.detached(lease) {
             tracing::error!(
                 addresses = ?lease.addresses,
@@ -578,6 +595,7 @@ impl Network {
                 "failed to remove endpoint from the datapath"
             );
         }
+
         let failed =
             |error: io::Error| cni::Error::io(format!("removal of {}", lease.host_ifname), &error);
         if let Some(interface) = interfaces.get(&lease.host_ifname).await.map_err(failed)? {
@@ -600,6 +618,7 @@ impl Network {
         }
     }
 
+    /// Undoes a failed ADD, as far as possible.
     async fn roll_back(&self, attachment: &Attachment) {
         if attachment.host_ifindex != 0
             && let Err(error) = self.endpoints.detached(attachment)
@@ -609,6 +628,7 @@ impl Network {
                 "failed to remove the endpoint of a failed ADD from the datapath"
             );
         }
+
         let removed = match self.interfaces.get(&attachment.host_ifname).await {
             Ok(Some(interface)) => self.interfaces.delete(interface.index).await,
             other => other.map(drop),
@@ -620,53 +640,8 @@ impl Network {
                     interface = attachment.host_ifname,
                     %error,
                     "failed to remove pod interface"
-                )
+                );
             }
-        }
-    }
-
-    /// Compares an attachment with the kernel's state.
-    async fn verify_attachment(&self, lease: &Attachment) -> Result<(), String> {
-        let interface = self
-            .interfaces
-            .get(&lease.host_ifname)
-            .await
-            .map_err(|error| error.to_string())?;
-        if interface.is_none_or(|interface| interface.index != lease.host_ifindex) {
-            return Err(format!("interface {} does not exist", lease.host_ifname));
-        }
-        let netns = Netns::open(&lease.netns)
-            .map_err(|error| format!("{}: {error}", lease.netns.display()))?;
-        let inside = Interfaces::connect(&netns)
-            .await
-            .map_err(|error| error.to_string())?;
-        let interface = inside
-            .get(&lease.ifname)
-            .await
-            .map_err(|error| error.to_string())?;
-        let Some(interface) = interface else {
-            return Err(format!("{} does not exist", lease.ifname));
-        };
-        if interface.mac != Some(lease.pod_mac) {
-            return Err(format!(
-                "{} has another MAC address: {:?}",
-                lease.ifname, interface.mac
-            ));
-        }
-        let addresses = inside
-            .addresses(interface.index)
-            .await
-            .map_err(|error| error.to_string())?;
-        match lease
-            .addresses
-            .iter()
-            .find(|address| !addresses.contains(address))
-        {
-            Some(address) => Err(format!(
-                "{} does not have the address {address}",
-                lease.ifname
-            )),
-            None => Ok(()),
         }
     }
 }
@@ -689,24 +664,15 @@ impl State {
 
     fn publish(&self) {
         let next: Vec<Attachment> = self.leases.iter().cloned().collect();
-        self.published.send_if_modified(|it| {
-            let changed = *it != next;
-            *it = next;
+        self.published.send_if_modified(|published| {
+            let changed = *published != next;
+            *published = next;
             changed
         });
     }
 }
 
-/// The gateway of a pod's default route, for the family of `address`.
-pub(crate) const fn gateway(address: IpAddr) -> IpAddr {
-    if address.is_ipv4() {
-        GATEWAY_V4
-    } else {
-        GATEWAY_V6
-    }
-}
-
-/// The MTU of the node's interface, or of the default route's interface.
+/// The interface with this name if it exists, or else the default route's interface.
 async fn uplink(interfaces: &Interfaces, name: Option<&str>) -> io::Result<Option<Interface>> {
     if let Some(name) = name
         && let Some(interface) = interfaces.get(name).await?
@@ -714,87 +680,4 @@ async fn uplink(interfaces: &Interfaces, name: Option<&str>) -> io::Result<Optio
         return Ok(Some(interface));
     }
     interfaces.uplink().await
-}
-
-/// Sets up loopback, addresses, neighbours, default routes and bandwidth limits inside the pod.
-async fn attach_pod_end(
-    attachment: &Attachment,
-    netns: &Netns,
-    bandwidth: Bandwidth,
-) -> io::Result<()> {
-    let name = attachment.ifname.clone();
-    let v6 = attachment.addresses.iter().any(IpAddr::is_ipv6);
-    netns
-        .run(move || sysctl::prepare_pod_interface(&name, v6))
-        .await?;
-    let inside = Interfaces::connect(netns).await?;
-    if let Some(loopback) = inside.get("lo").await? {
-        inside.set_up(loopback.index).await?;
-    }
-    let interface = inside
-        .get(&attachment.ifname)
-        .await?
-        .ok_or(io::ErrorKind::NotFound)?;
-    inside.set_up(interface.index).await?;
-    for &address in &attachment.addresses {
-        let gateway = gateway(address);
-        inside.add_address(interface.index, address).await?;
-        inside
-            .add_neighbour(interface.index, gateway, attachment.host_mac)
-            .await?;
-        inside
-            .add_host_route(gateway, interface.index, None)
-            .await?;
-        inside.add_default_route(gateway, interface.index).await?;
-    }
-    let limited = bandwidth.apply(&inside, interface.index).await;
-    limited.map_err(|error| io::Error::new(error.kind(), format!("bandwidth limit: {error}")))
-}
-
-/// A name of 14 bytes for an attachment: a prefix and the upper 44 bits of a 64-bit FNV-1a hash of
-/// its key.
-fn host_ifname(key: &AttachmentKey) -> String {
-    let bytes = key
-        .container_id
-        .bytes()
-        .chain([0])
-        .chain(key.ifname.bytes());
-    let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    });
-    format!("{HOST_PREFIX}{:011x}", hash >> 20)
-}
-
-/// Removes the interfaces of all pods, without a daemon.
-///
-/// # Errors
-/// A netlink request fails.
-pub async fn remove_pod_interfaces() -> io::Result<()> {
-    let interfaces = Interfaces::connect(&Netns::current()?).await?;
-    for interface in interfaces
-        .list()
-        .await?
-        .iter()
-        .filter(|interface| interface.name.starts_with(HOST_PREFIX))
-    {
-        interfaces.delete(interface.index).await?;
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn interface_names_are_stable_and_short() {
-        let key = |container_id: &str| AttachmentKey {
-            container_id: container_id.to_owned(),
-            ifname: "eth0".to_owned(),
-        };
-        let name = host_ifname(&key("a"));
-        assert_eq!(name.len(), 14);
-        assert_eq!(name, host_ifname(&key("a")));
-        assert_ne!(name, host_ifname(&key("b")));
-    }
 }

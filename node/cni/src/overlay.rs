@@ -28,13 +28,14 @@ pub async fn ensure_overlay(
 ) -> io::Result<()> {
     let node = open(netns)?;
     let interfaces = Interfaces::connect(&node).await?;
-    let below = interfaces.get(interface).await?.ok_or_else(|| {
+    let uplink = interfaces.get(interface).await?.ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::NotFound,
             format!("interface {interface} not found"),
         )
     })?;
-    let mtu = below.mtu.saturating_sub(overhead);
+    let mtu = uplink.mtu.saturating_sub(overhead);
+
     // The kernel cannot change the port of a device.
     if let Some(device) = interfaces
         .get(OVERLAY)
@@ -46,10 +47,8 @@ pub async fn ensure_overlay(
     if interfaces.get(OVERLAY).await?.is_none() {
         interfaces.add_overlay(OVERLAY, port, mtu).await?;
     }
-    let device = interfaces
-        .get(OVERLAY)
-        .await?
-        .ok_or(io::ErrorKind::NotFound)?;
+
+    let device = interfaces.require(OVERLAY).await?;
     if device.mtu != mtu {
         interfaces.set_mtu(device.index, mtu).await?;
     }

@@ -52,6 +52,7 @@ fn run() -> Result<String, Error> {
         .take(CONFIG_BYTES_MAX)
         .read_to_end(&mut input);
     read.map_err(|error| Error::io("standard input", &error))?;
+
     let variable = |name: &str| std::env::var(name).unwrap_or_default();
     let request = Request {
         command: variable("CNI_COMMAND"),
@@ -61,9 +62,12 @@ fn run() -> Result<String, Error> {
         args: variable("CNI_ARGS"),
         config: input,
     };
+
+    // A runtime asks for the versions before it knows which one to use in the configuration.
     if request.command == "VERSION" {
         return Ok(cni::version_json(VERSIONS[VERSIONS.len() - 1]));
     }
+
     let config = Config::decode(&request.config)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -82,7 +86,7 @@ fn run() -> Result<String, Error> {
     })
 }
 
-/// The daemon's answer. An error in it is printed unchanged.
+/// Forwards the call to the daemon. The daemon's errors are passed on unchanged.
 async fn call_daemon(request: Request, config: &Config) -> Result<String, Error> {
     if !config.socket.is_absolute() {
         let details = format!("socket is {:?}, not an absolute path", config.socket);
@@ -92,7 +96,9 @@ async fn call_daemon(request: Request, config: &Config) -> Result<String, Error>
             details,
         ));
     }
+
     let unreachable = |details: String| {
+        // The specification has a code of its own for a STATUS that fails.
         let code = if request.command == "STATUS" {
             Error::NOT_AVAILABLE
         } else {
@@ -107,6 +113,7 @@ async fn call_daemon(request: Request, config: &Config) -> Result<String, Error>
             details,
         )
     };
+
     let endpoint = Endpoint::from_shared(format!("unix:{}", config.socket.display()))
         .map_err(|error| unreachable(error.to_string()))?;
     let endpoint = endpoint
@@ -116,6 +123,7 @@ async fn call_daemon(request: Request, config: &Config) -> Result<String, Error>
         .connect()
         .await
         .map_err(|error| unreachable(format!("{:#}", anyhow::Error::from(error))))?;
+
     let call = CallRequest {
         command: request.command.clone(),
         container_id: request.container_id.clone(),

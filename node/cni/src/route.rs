@@ -32,7 +32,7 @@ pub struct RoutesApplied {
     pub written: usize,
     /// Routes removed.
     pub removed: usize,
-    /// Routes through nodes that are not neighbours. They are left out, so the packets follow the
+    /// Routes through nodes that are not neighbors. They are left out, so the packets follow the
     /// host's other routes, and the routers must know the prefixes.
     pub indirect: Vec<RouteSpec>,
     /// Routes that the kernel refused for another reason.
@@ -56,13 +56,10 @@ pub struct RouteRefused {
 /// Routes cannot be listed or removed.
 pub async fn remove_routes() -> io::Result<()> {
     let interfaces = Interfaces::connect(&Netns::current()?).await?;
-    for route in interfaces
-        .routes()
-        .await?
-        .into_iter()
-        .filter(|route| route.header.protocol == PROTOCOL)
-    {
-        interfaces.remove_route(route).await?;
+    for route in interfaces.routes().await? {
+        if route.header.protocol == PROTOCOL {
+            interfaces.remove_route(route).await?;
+        }
     }
     Ok(())
 }
@@ -90,10 +87,8 @@ impl Network {
     /// # Errors
     /// Routes cannot be listed, restored or removed.
     pub async fn sync_routes(&self, specs: &[RouteSpec], vni: u32) -> io::Result<RoutesApplied> {
-        let (existing, others): (Vec<_>, Vec<_>) = self
-            .interfaces
-            .routes()
-            .await?
+        let routes = self.interfaces.routes().await?;
+        let (existing, others): (Vec<_>, Vec<_>) = routes
             .into_iter()
             .partition(|route| route.header.protocol == PROTOCOL);
         let overlay = self
@@ -101,21 +96,25 @@ impl Network {
             .get(OVERLAY)
             .await?
             .map(|interface| interface.index);
+
         let mut applied = RoutesApplied::default();
         let current: BTreeSet<RouteSpec> = existing.iter().filter_map(decode).collect();
         for spec in specs.iter().filter(|spec| !current.contains(spec)) {
             let wanted = self.route(spec, overlay, vni);
             match async { self.interfaces.replace_route(wanted?).await }.await {
                 Ok(()) => applied.written += 1,
+                // The node is behind a router, which is no failure.
                 Err(error) if matches!(spec.hop, Hop::Via(_)) && is_off_link(&error) => {
                     applied.indirect.push(spec.clone());
                 }
+                // One bad route must not keep the others from being written.
                 Err(source) => applied.refused.push(RouteRefused {
                     route: spec.clone(),
                     source,
                 }),
             }
         }
+
         let mut prefixes: BTreeSet<IpNet> = specs.iter().map(|spec| spec.prefix).collect();
         // A node that has moved behind a router must not keep its old route.
         for spec in &applied.indirect {
@@ -128,6 +127,8 @@ impl Network {
                 applied.removed += 1;
             }
         }
+
+        // An empty list means that the node is being torn down.
         if !specs.is_empty() {
             applied.written += self
                 .restore_pod_routes(&others.iter().filter_map(prefix).collect())
@@ -153,9 +154,12 @@ impl Network {
     fn route(&self, spec: &RouteSpec, overlay: Option<u32>, vni: u32) -> io::Result<RouteMessage> {
         let to = spec.prefix.network();
         let mut route = route_to(to, spec.prefix.prefix_len())?.protocol(PROTOCOL);
-        if let (Some(source), true) = (self.node_ip(to), spec.hop != Hop::Unreachable) {
+        if let Some(source) = self.node_ip(to)
+            && spec.hop != Hop::Unreachable
+        {
             route = route.pref_source(source).map_err(io::Error::other)?;
         }
+
         let route = match spec.hop {
             Hop::Unreachable => route.kind(RouteType::Unreachable),
             Hop::Via(node) => route.gateway(node).map_err(io::Error::other)?,
@@ -167,30 +171,31 @@ impl Network {
                     .scope(RouteScope::Link);
                 let id = u64::from(vni);
                 // The receiver knows this node by the address in its Node.
-                match (node, self.node_ip(node)) {
-                    (IpAddr::V4(node), own) => {
-                        let own = if let Some(IpAddr::V4(own)) = own {
-                            own
-                        } else {
-                            Ipv4Addr::UNSPECIFIED
+                match node {
+                    IpAddr::V4(remote) => {
+                        let local = match self.node_ip(node) {
+                            Some(IpAddr::V4(local)) => local,
+                            _ => Ipv4Addr::UNSPECIFIED,
                         };
                         route.encap_ip(vec![
                             RouteIpTunnel::Id(id),
-                            RouteIpTunnel::Destination(node),
-                            RouteIpTunnel::Source(own),
+                            RouteIpTunnel::Destination(remote),
+                            RouteIpTunnel::Source(local),
                         ])
                     }
-                    // The receiver drops UDP over IPv6 without a checksum (RFC 8200, 8.1).
-                    (IpAddr::V6(node), own) => route.encap_ip6(vec![
-                        RouteIp6Tunnel::Id(id),
-                        RouteIp6Tunnel::Destination(node),
-                        RouteIp6Tunnel::Source(if let Some(IpAddr::V6(own)) = own {
-                            own
-                        } else {
-                            Ipv6Addr::UNSPECIFIED
-                        }),
-                        RouteIp6Tunnel::Flags(RouteIp6TunnelFlags::Checksum),
-                    ]),
+                    IpAddr::V6(remote) => {
+                        let local = match self.node_ip(node) {
+                            Some(IpAddr::V6(local)) => local,
+                            _ => Ipv6Addr::UNSPECIFIED,
+                        };
+                        route.encap_ip6(vec![
+                            RouteIp6Tunnel::Id(id),
+                            RouteIp6Tunnel::Destination(remote),
+                            RouteIp6Tunnel::Source(local),
+                            // The receiver drops UDP over IPv6 without a checksum (RFC 8200, 8.1).
+                            RouteIp6Tunnel::Flags(RouteIp6TunnelFlags::Checksum),
+                        ])
+                    }
                 }
             }
         };
@@ -226,12 +231,16 @@ fn may_follow_loss(event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
     }
 }
 
+/// The route's destination. `None` for a default route, which has no such attribute.
 pub(crate) fn prefix(route: &RouteMessage) -> Option<IpNet> {
-    let to = route.attributes.iter().find_map(|one| match one {
-        RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
-        RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
-        _ => None,
-    });
+    let to = route
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
+            RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
+            _ => None,
+        });
     IpNet::new(to?, route.header.destination_prefix_length).ok()
 }
 
@@ -244,23 +253,27 @@ fn decode(route: &RouteMessage) -> Option<RouteSpec> {
             hop: Hop::Unreachable,
         });
     }
-    let hop = route.attributes.iter().find_map(|one| match one {
-        RouteAttribute::Gateway(RouteAddress::Inet(address)) => {
-            Some(Hop::Via(IpAddr::V4(*address)))
-        }
-        RouteAttribute::Gateway(RouteAddress::Inet6(address)) => {
-            Some(Hop::Via(IpAddr::V6(*address)))
-        }
-        RouteAttribute::Encap(parts) => parts.iter().find_map(|part| match part {
-            RouteLwTunnelEncap::Ip(RouteIpTunnel::Destination(address)) => {
-                Some(Hop::Tunnel(IpAddr::V4(*address)))
+
+    let hop = route
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RouteAttribute::Gateway(RouteAddress::Inet(address)) => {
+                Some(Hop::Via(IpAddr::V4(*address)))
             }
-            RouteLwTunnelEncap::Ip6(RouteIp6Tunnel::Destination(address)) => {
-                Some(Hop::Tunnel(IpAddr::V6(*address)))
+            RouteAttribute::Gateway(RouteAddress::Inet6(address)) => {
+                Some(Hop::Via(IpAddr::V6(*address)))
             }
+            RouteAttribute::Encap(parts) => parts.iter().find_map(|part| match part {
+                RouteLwTunnelEncap::Ip(RouteIpTunnel::Destination(address)) => {
+                    Some(Hop::Tunnel(IpAddr::V4(*address)))
+                }
+                RouteLwTunnelEncap::Ip6(RouteIp6Tunnel::Destination(address)) => {
+                    Some(Hop::Tunnel(IpAddr::V6(*address)))
+                }
+                _ => None,
+            }),
             _ => None,
-        }),
-        _ => None,
-    })?;
+        })?;
     Some(RouteSpec { prefix, hop })
 }

@@ -19,13 +19,8 @@ type Table = (u32, Ipv6Net);
 /// The routes that have an MTU, and those that override them.
 pub(crate) async fn observe_route_mtus(interfaces: &Interfaces) -> io::Result<Vec<RouteMtu>> {
     let routes = interfaces.routes_v6().await?;
-    Ok(plan_route_mtus(
-        &routes
-            .iter()
-            .filter_map(decode)
-            .flatten()
-            .collect::<Vec<_>>(),
-    ))
+    let hops: Vec<_> = routes.iter().filter_map(decode).flatten().collect();
+    Ok(plan_route_mtus(&hops))
 }
 
 /// Whether routes must be read after an event. They can be many, so that is only done while one may
@@ -39,12 +34,13 @@ pub(crate) fn may_change_mtus(event: &NetlinkMessage<RouteNetlinkMessage>, has_m
                 && (has_mtus || mtu(route).is_some())
         }
         NetlinkPayload::InnerMessage(_) => has_mtus,
+        // Events were lost.
         _ => true,
     }
 }
 
 /// One route for each next hop. `None` if the route does not forward, or is a cached path MTU,
-/// which `bpf_fib_lookup` heeds itself.
+/// which `bpf_fib_lookup` respects itself.
 fn decode(route: &RouteMessage) -> Option<Vec<(Table, RouteMtu)>> {
     let header = &route.header;
     if header.address_family != AddressFamily::Inet6
@@ -53,6 +49,7 @@ fn decode(route: &RouteMessage) -> Option<Vec<(Table, RouteMtu)>> {
     {
         return None;
     }
+
     let mut table = u32::from(header.table);
     let mut metric = 0;
     let mut hops = Vec::new();
@@ -60,6 +57,7 @@ fn decode(route: &RouteMessage) -> Option<Vec<(Table, RouteMtu)>> {
     let mut dst = Ipv6Addr::UNSPECIFIED;
     for attribute in &route.attributes {
         match attribute {
+            // The header has only 8 bits for the table.
             RouteAttribute::Table(id) => table = *id,
             RouteAttribute::Priority(priority) => metric = *priority,
             RouteAttribute::Source(RouteAddress::Inet6(address)) => src = *address,
@@ -75,46 +73,38 @@ fn decode(route: &RouteMessage) -> Option<Vec<(Table, RouteMtu)>> {
             _ => {}
         }
     }
+
     let table = (table, Ipv6Net::new(src, header.source_prefix_length).ok()?);
     let prefix = Ipv6Net::new(dst, header.destination_prefix_length).ok()?;
     let mtu = mtu(route);
-    let by = |(ifindex, gateway)| {
-        (
-            table,
-            RouteMtu {
-                hop: NextHop {
-                    ifindex,
-                    metric,
-                    gateway,
-                },
-                prefix,
-                mtu,
-            },
-        )
-    };
-    Some(hops.into_iter().map(by).collect())
+    let routes = hops.into_iter().map(|(ifindex, gateway)| {
+        let hop = NextHop {
+            ifindex,
+            metric,
+            gateway,
+        };
+        (table, RouteMtu { hop, prefix, mtu })
+    });
+    Some(routes.collect())
 }
 
 fn gateway(attributes: &[RouteAttribute]) -> Option<Ipv6Addr> {
-    attributes.iter().find_map(|one| match one {
+    attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Gateway(RouteAddress::Inet6(gateway)) => Some(*gateway),
         _ => None,
     })
 }
 
 fn mtu(route: &RouteMessage) -> Option<u32> {
-    let metrics = route.attributes.iter().find_map(|one| {
-        if let RouteAttribute::Metrics(all) = one {
-            Some(all)
-        } else {
-            None
-        }
-    })?;
-    metrics.iter().find_map(|one| {
-        if let RouteMetric::Mtu(mtu @ 1..) = one {
-            Some(*mtu)
-        } else {
-            None
-        }
+    let metrics = route
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RouteAttribute::Metrics(metrics) => Some(metrics),
+            _ => None,
+        })?;
+    metrics.iter().find_map(|metric| match metric {
+        RouteMetric::Mtu(mtu @ 1..) => Some(*mtu),
+        _ => None,
     })
 }

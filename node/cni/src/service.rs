@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use crate::cni;
+use crate::handle::handle;
 use crate::network::Network;
 use crate::v1::cni_server::{Cni, CniServer};
 use crate::v1::{CallReply, CallRequest};
@@ -36,6 +37,7 @@ impl Cni for CniService {
             args: call.args,
             config: call.config,
         };
+
         let network = Arc::clone(&self.network);
         // On its own thread and runtime: netlink requests and program attachments block for RCU
         // grace periods, and would stall the kubelet. Also, if the plugin is killed while it waits,
@@ -45,8 +47,7 @@ impl Cni for CniService {
                 .enable_all()
                 .build();
             let runtime = runtime.map_err(|error| cni::Error::io("runtime of the call", &error));
-            let answer =
-                runtime.and_then(|runtime| runtime.block_on(cni::handle(&network, &request)));
+            let answer = runtime.and_then(|runtime| runtime.block_on(handle(&network, &request)));
             if let Err(error) = &answer {
                 tracing::warn!(
                     command = request.command,
@@ -60,6 +61,7 @@ impl Cni for CniService {
         let answer = answer
             .await
             .map_err(|error| Status::internal(error.to_string()))?;
+
         let reply = match answer {
             Ok(output) => CallReply { ok: true, output },
             Err(error) => CallReply {

@@ -62,8 +62,10 @@ pub(crate) fn prepare_node(v6: bool) -> io::Result<()> {
 /// The setting cannot be written.
 pub fn accept_router_advertisements(interface: &str) -> io::Result<()> {
     let name = format!("ipv6/conf/{interface}/accept_ra");
-    let listens = fs::read_to_string(path(&name)).is_ok_and(|it| it.trim() == "1");
-    if listens { set(&name, "2") } else { Ok(()) }
+    // 1 accepts advertisements only without forwarding, and 2 always. A 0 is the administrator's
+    // choice.
+    let accepts = fs::read_to_string(path(&name)).is_ok_and(|it| it.trim() == "1");
+    if accepts { set(&name, "2") } else { Ok(()) }
 }
 
 /// The node's end of a pod's veth.
@@ -72,7 +74,7 @@ pub(crate) fn prepare_host_interface(ifname: &str, v6: bool) -> io::Result<()> {
     set(&format!("ipv4/conf/{ifname}/forwarding"), "1")?;
     set(&format!("ipv4/conf/{ifname}/send_redirects"), "0")?;
     if !v6 {
-        return set_if_there(&format!("ipv6/conf/{ifname}/disable_ipv6"), "1");
+        return set_if_exists(&format!("ipv6/conf/{ifname}/disable_ipv6"), "1");
     }
     disable_autoconfiguration(ifname)?;
     set(&format!("ipv6/conf/{ifname}/forwarding"), "1")?;
@@ -80,7 +82,7 @@ pub(crate) fn prepare_host_interface(ifname: &str, v6: bool) -> io::Result<()> {
 }
 
 /// For the tunnel and WireGuard devices. Reverse path filtering is off, because replies may
-/// take another way.
+/// take another path.
 pub(crate) fn prepare_overlay(name: &str) -> io::Result<()> {
     set(&format!("ipv4/conf/{name}/rp_filter"), "0")?;
     set(&format!("ipv4/conf/{name}/forwarding"), "1")?;
@@ -100,9 +102,9 @@ pub(crate) fn prepare_pod_interface(ifname: &str, v6: bool) -> io::Result<()> {
 /// Turns off generated addresses, duplicate address detection and router discovery on an interface.
 fn disable_autoconfiguration(ifname: &str) -> io::Result<()> {
     const NO_ADDRESS: &str = "1";
-    set_if_there(&format!("ipv6/conf/{ifname}/addr_gen_mode"), NO_ADDRESS)?;
+    set_if_exists(&format!("ipv6/conf/{ifname}/addr_gen_mode"), NO_ADDRESS)?;
     for name in ["accept_ra", "accept_dad", "router_solicitations"] {
-        set_if_there(&format!("ipv6/conf/{ifname}/{name}"), "0")?;
+        set_if_exists(&format!("ipv6/conf/{ifname}/{name}"), "0")?;
     }
     Ok(())
 }
@@ -122,7 +124,7 @@ fn set(name: &str, value: &str) -> io::Result<()> {
 }
 
 /// For settings that a kernel may have been built without.
-fn set_if_there(name: &str, value: &str) -> io::Result<()> {
+fn set_if_exists(name: &str, value: &str) -> io::Result<()> {
     if path(name).exists() {
         set(name, value)
     } else {

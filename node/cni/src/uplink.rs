@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 use crate::custom_routing::Routing;
 use crate::interface::{Interface, Interfaces};
 use crate::netns::Netns;
-use crate::network::HOST_PREFIX;
+use crate::pod_interface::HOST_PREFIX;
 use crate::route_mtu::{may_change_mtus, observe_route_mtus};
 
 /// Netlink groups to subscribe to.
@@ -47,7 +47,7 @@ pub struct Uplink {
     pub gateway_v6: Option<Ipv6Addr>,
     /// Whether it is one end of a veth pair.
     pub is_veth: bool,
-    /// Whether it is not among the given names.
+    /// Whether it was found by Skep, and is not among the configured interfaces.
     pub is_secondary: bool,
     /// Whether it is a bridge whose ports are all veths.
     pub has_containers: bool,
@@ -57,7 +57,7 @@ pub struct Uplink {
 /// interfaces and routes after an event.
 #[derive(Debug)]
 pub struct Uplinks {
-    seen: watch::Receiver<Vec<Uplink>>,
+    uplinks: watch::Receiver<Vec<Uplink>>,
     route_mtus: watch::Receiver<Vec<RouteMtu>>,
     custom_routing: watch::Receiver<bool>,
     tasks: [JoinHandle<()>; 2],
@@ -78,17 +78,18 @@ impl Uplinks {
             .await?;
         let reader = tokio::spawn(connection);
         let interfaces = Interfaces::connect(&node).await?;
+
         let mut ignored = BTreeSet::new();
-        let (sender, seen) = watch::channel(observe(&interfaces, &names, &mut ignored).await?);
+        let (sender, uplinks) = watch::channel(observe(&interfaces, &names, &mut ignored).await?);
         let mut routing = Routing::observe(&interfaces).await?;
         let (routing_sender, custom_routing) = watch::channel(routing.is_custom);
         let (mtu_sender, route_mtus) = watch::channel(observe_route_mtus(&interfaces).await?);
+
         let observer = tokio::spawn(async move {
-            let [
-                mut interfaces_changed,
-                mut mtus_changed,
-                mut routing_changed,
-            ] = [false; 3];
+            // A flag stays set after a failed read, so that the next event repeats it.
+            let mut interfaces_changed = false;
+            let mut mtus_changed = false;
+            let mut routing_changed = false;
             while let Some(first) = events.next().await {
                 // One read covers all pending events, and those that the kernel dropped.
                 for (event, _) in
@@ -98,6 +99,7 @@ impl Uplinks {
                     mtus_changed |= may_change_mtus(&event, !mtu_sender.borrow().is_empty());
                     routing_changed |= routing.is_outdated_by(&event);
                 }
+
                 publish(
                     &sender,
                     &mut interfaces_changed,
@@ -119,7 +121,7 @@ impl Uplinks {
             tracing::error!("netlink event stream ended; interface changes are no longer tracked");
         });
         Ok(Uplinks {
-            seen,
+            uplinks,
             route_mtus,
             custom_routing,
             tasks: [reader, observer],
@@ -130,7 +132,7 @@ impl Uplinks {
     /// secondary ones follow.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Vec<Uplink>> {
-        self.seen.clone()
+        self.uplinks.clone()
     }
 
     /// The IPv6 routes of any interface that have an MTU or override one that has, now and after
@@ -154,7 +156,7 @@ impl Drop for Uplinks {
     }
 }
 
-/// Makes an observation if the last one is outdated, and sends it if it differs.
+/// Reads the state again if it is outdated, and sends it if it has changed.
 async fn publish<T: PartialEq>(
     sender: &watch::Sender<T>,
     is_outdated: &mut bool,
@@ -176,7 +178,7 @@ async fn publish<T: PartialEq>(
             tracing::warn!(
                 %error,
                 "failed to list interfaces or routes; retrying at the next event"
-            )
+            );
         }
     }
 }
@@ -184,6 +186,7 @@ async fn publish<T: PartialEq>(
 /// Most events are about pods, and cause no work.
 fn may_change_uplinks(event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
     let NetlinkPayload::InnerMessage(message) = &event.payload else {
+        // Events were lost.
         return true;
     };
     match message {
@@ -191,7 +194,9 @@ fn may_change_uplinks(event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
             .attributes
             .iter()
             .any(|one| matches!(one, LinkAttribute::IfName(name) if is_internal(name))),
+        // Link-local addresses are not served.
         NewAddress(address) | DelAddress(address) => address.header.scope != AddressScope::Link,
+        // Default routes, and the two /1 routes with which VPNs override them.
         NewRoute(route) | DelRoute(route) => route.header.destination_prefix_length <= 1,
         _ => true,
     }
@@ -202,7 +207,8 @@ fn is_internal(name: &str) -> bool {
     name == "lo" || name.starts_with(HOST_PREFIX) || name.starts_with("skep-")
 }
 
-/// `ignored` has the interfaces that a warning has named.
+/// Lists the named interfaces, then the secondary ones. `ignored` has the interfaces that were
+/// already warned about.
 async fn observe(
     interfaces: &Interfaces,
     names: &[String],
@@ -211,17 +217,14 @@ async fn observe(
     let mut all = Vec::new();
     for name in names {
         // This also finds an interface by its alternative name.
-        all.extend(interfaces.get(name).await?.map(|interface| {
-            (
-                Interface {
-                    name: name.clone(),
-                    ..interface
-                },
-                false,
-            )
-        }));
+        if let Some(mut interface) = interfaces.get(name).await? {
+            interface.name.clone_from(name);
+            all.push((interface, false));
+        }
     }
+
     let mut others = interfaces.list().await?;
+    // Bridges with a port other than a veth lead to other hosts.
     let shared: BTreeSet<_> = others
         .iter()
         .filter(|port| port.kind.as_deref() != Some("veth"))
@@ -232,26 +235,26 @@ async fn observe(
     });
     all.extend(others.into_iter().map(|interface| (interface, true)));
     ignored.retain(|index| all.iter().any(|(interface, _)| interface.index == *index));
+
     let mut uplinks = Vec::new();
-    for (
-        Interface {
+    for (interface, is_secondary) in all {
+        let Interface {
             name,
             index,
             may_have_routes,
             has_known_header,
             kind,
             ..
-        },
-        is_secondary,
-    ) in all
-    {
-        let addresses = interfaces.addresses_beyond(index).await?;
+        } = interface;
+        let addresses = interfaces.global_addresses(index).await?;
+        // No packet of a pod can leave through this interface.
         if is_secondary && addresses.is_empty() && !(may_have_routes && has_known_header) {
             continue;
         }
         if has_known_header {
             let gateway_v6 = interfaces.gateway_v6(index).await?;
-            let [is_veth, is_bridge] = ["veth", "bridge"].map(|it| kind.as_deref() == Some(it));
+            let is_veth = kind.as_deref() == Some("veth");
+            let is_bridge = kind.as_deref() == Some("bridge");
             let has_containers = is_bridge && !shared.contains(&index);
             uplinks.push(Uplink {
                 name,

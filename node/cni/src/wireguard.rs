@@ -89,14 +89,11 @@ impl WireGuard {
                 format!("interface {interface} not found"),
             )
         };
-        let mtu = interfaces
-            .get(interface)
-            .await?
-            .ok_or_else(missing)?
-            .mtu
-            .saturating_sub(overhead);
+        let uplink = interfaces.get(interface).await?.ok_or_else(missing)?;
+        let mtu = uplink.mtu.saturating_sub(overhead);
+
         let (connection, handle, _messages) = node.run(nl_wireguard::new_connection).await?;
-        let mut new = Self {
+        let mut wireguard = Self {
             interfaces,
             handle,
             connection: tokio::spawn(connection),
@@ -107,8 +104,9 @@ impl WireGuard {
             .zip(wireguard_ports())
             .enumerate()
         {
-            if new.interfaces.get(name).await?.is_none() {
-                let added = new
+            // An existing device is adopted with its keys and peers.
+            if wireguard.interfaces.get(name).await?.is_none() {
+                let added = wireguard
                     .interfaces
                     .handle
                     .link()
@@ -117,23 +115,22 @@ impl WireGuard {
                     .await;
                 added.map_err(into_io).map_err(explain_missing_module)?;
             }
-            let index = new
-                .interfaces
-                .get(name)
-                .await?
-                .ok_or(io::ErrorKind::NotFound)?
-                .index;
-            new.devices.push(index);
-            new.configure(device, |config| config.listen_port = Some(port))
+
+            let index = wireguard.interfaces.require(name).await?.index;
+            wireguard.devices.push(index);
+            wireguard
+                .configure(device, |config| config.listen_port = Some(port))
                 .await?;
-            new.interfaces.set_mtu(index, mtu).await?;
+            wireguard.interfaces.set_mtu(index, mtu).await?;
             node.run(|| crate::sysctl::prepare_overlay(name)).await?;
-            let up = new.interfaces.set_up(index).await;
+
+            // The kernel binds the port only when the device comes up.
+            let up = wireguard.interfaces.set_up(index).await;
             up.map_err(|error| {
                 io::Error::new(error.kind(), format!("listen on UDP port {port}: {error}"))
             })?;
         }
-        Ok(new)
+        Ok(wireguard)
     }
 
     /// Reads keys, peers and routes.
@@ -153,18 +150,19 @@ impl WireGuard {
             peers.extend(device.peers.into_iter().flatten().filter_map(decode_peer));
             keys.push(device.public_key);
         }
+
+        // Each key slot has two devices, which are adjacent in the list.
         status.keys = [0, 2].map(|first| {
             keys[first]
                 .clone()
                 .filter(|_| keys[first] == keys[first + 1])
         });
+
         for route in own_routes(&self.interfaces).await? {
             let is_device = |index: &u32| route.attributes.contains(&RouteAttribute::Oif(*index));
-            status.routes.extend(
-                prefix(&route)
-                    .map(|prefix| prefix.addr())
-                    .zip(self.devices.iter().position(is_device)),
-            );
+            let device = self.devices.iter().position(is_device);
+            let endpoint = prefix(&route).map(|prefix| prefix.addr());
+            status.routes.extend(endpoint.zip(device));
         }
         Ok(status)
     }
@@ -200,51 +198,43 @@ impl WireGuard {
         spec: &WireGuardSpec,
         status: &WireGuardStatus,
     ) -> io::Result<Vec<(IpAddr, io::Error)>> {
-        for (device, (wanted, entry)) in spec.peers.iter().zip(&status.peers).enumerate() {
+        for (device, (wanted, current)) in spec.peers.iter().zip(&status.peers).enumerate() {
             let is_configured = |key: &String, peer: &WireGuardPeer| {
-                entry.get(key).is_some_and(|it| {
+                current.get(key).is_some_and(|it| {
                     it.spec.addresses == peer.addresses && it.spec.is_probed == peer.is_probed
                 })
             };
             let changed = wanted
                 .iter()
                 .filter(|(key, peer)| !is_configured(key, peer));
-            let encode = |(key, peer): (&String, _)| encode_peer(key, peer, entry.get(key));
+            let encode = |(key, peer): (&String, _)| encode_peer(key, peer, current.get(key));
             self.set_peers(device, changed.map(encode).collect())
                 .await?;
         }
+
         let mut refused = Vec::new();
-        for (&end, &device) in spec
-            .routes
-            .iter()
-            .filter(|(end, device)| status.routes.get(end) != Some(device))
-        {
-            let route = route(end, host_prefix_len(end))?
+        for (&endpoint, &device) in &spec.routes {
+            if status.routes.get(&endpoint) == Some(&device) {
+                continue;
+            }
+            let route = route(endpoint, host_prefix_len(endpoint))?
                 .output_interface(self.devices[device])
                 .scope(RouteScope::Link);
-            refused.extend(
-                self.interfaces
-                    .replace_route(route.build())
-                    .await
-                    .err()
-                    .map(|error| (end, error)),
-            );
+            if let Err(error) = self.interfaces.replace_route(route.build()).await {
+                refused.push((endpoint, error));
+            }
         }
-        for &end in status
-            .routes
-            .keys()
-            .filter(|end| !spec.routes.contains_key(end))
-        {
-            self.interfaces
-                .remove_route(
-                    route(end, host_prefix_len(end))?
-                        .scope(RouteScope::NoWhere)
-                        .build(),
-                )
-                .await?;
+
+        for &endpoint in status.routes.keys() {
+            if !spec.routes.contains_key(&endpoint) {
+                // In a deletion, this scope matches a route of any scope.
+                let route = route(endpoint, host_prefix_len(endpoint))?.scope(RouteScope::NoWhere);
+                self.interfaces.remove_route(route.build()).await?;
+            }
         }
-        for (device, (wanted, entry)) in spec.peers.iter().zip(&status.peers).enumerate() {
-            let gone = entry.keys().filter(|key| !wanted.contains_key(*key));
+
+        for (device, (wanted, current)) in spec.peers.iter().zip(&status.peers).enumerate() {
+            let gone = current.keys().filter(|key| !wanted.contains_key(*key));
             self.set_peers(
                 device,
                 gone.map(|key| WireguardPeerParsed::remove(key)).collect(),
@@ -266,15 +256,20 @@ impl WireGuard {
             Ipv6Addr::UNSPECIFIED.into()
         };
         let unreachable = route(any, 0)?.kind(RouteType::Unreachable).build();
-        match is_required {
-            // Rewriting it would be taken for a change of the node's routes.
-            true if own_routes(&self.interfaces).await?.iter().any(|it| {
-                it.header.kind == RouteType::Unreachable
-                    && it.header.address_family == unreachable.header.address_family
-            }) => {}
-            true => self.interfaces.replace_route(unreachable.clone()).await?,
-            false => self.interfaces.remove_route(unreachable.clone()).await?,
+        let family = unreachable.header.address_family;
+        if is_required {
+            let routes = own_routes(&self.interfaces).await?;
+            let exists = routes.iter().any(|route| {
+                route.header.kind == RouteType::Unreachable && route.header.address_family == family
+            });
+            // Rewriting the route would look like a change of the node's routes.
+            if !exists {
+                self.interfaces.replace_route(unreachable).await?;
+            }
+        } else {
+            self.interfaces.remove_route(unreachable).await?;
         }
+
         let ports = RuleAttribute::DestinationPortRange(RulePortRange {
             start: port,
             end: port,
@@ -287,14 +282,17 @@ impl WireGuard {
             .table_id(TABLE.into())
             .priority(TABLE.into())
             .action(RuleAction::ToTable);
-        rule.message_mut().header.family = unreachable.header.address_family;
+        rule.message_mut().header.family = family;
         rule.message_mut().attributes.extend([
             RuleAttribute::Protocol(PROTOCOL),
-            // IPv6 forwards a neighbour's packet even if it has the node's source address.
+            // IPv6 forwards a neighbor's packet even if it has the node's source address.
             RuleAttribute::Iifname("lo".to_owned()),
             RuleAttribute::IpProtocol(IpProtocol::Udp),
             ports.clone(),
         ]);
+
+        // The new rule is added before the old ones go, so that no packet leaves unencrypted in
+        // between.
         match rule.execute().await.map_err(into_io) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => remove_rules(&self.interfaces, Some(&ports)).await,
@@ -342,10 +340,13 @@ pub async fn remove_wireguard() -> io::Result<()> {
     if interfaces.get(WIREGUARD_DEVICES[0]).await?.is_none() {
         return Ok(());
     }
+
     remove_rules(&interfaces, None).await?;
     for route in own_routes(&interfaces).await? {
         interfaces.remove_route(route).await?;
     }
+
+    // The first device goes last, because the check above relies on it after an interruption.
     for name in WIREGUARD_DEVICES.into_iter().rev() {
         if let Some(device) = interfaces.get(name).await? {
             interfaces.delete(device.index).await?;
@@ -430,10 +431,8 @@ fn encode_peer(
     peer.persistent_keepalive = Some(if spec.is_probed { PROBE_INTERVAL_S } else { 0 });
     // While the kernel replaces the addresses, it drops the peer's packets.
     if current.is_none_or(|it| it.spec.addresses != spec.addresses) {
-        (peer.endpoint, peer.allowed_ips) = (
-            Some(spec.endpoint),
-            Some(spec.addresses.iter().map(allowed).collect()),
-        );
+        peer.endpoint = Some(spec.endpoint);
+        peer.allowed_ips = Some(spec.addresses.iter().map(allowed).collect());
         peer.flags = Some(vec![WireguardParsedPeerFlags::ReplaceAllowedIps]);
     }
     peer

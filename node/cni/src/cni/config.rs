@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Deserializer};
 
-use super::{Error, VERSIONS};
+use super::error::Error;
+use super::version::VERSIONS;
 use crate::bandwidth::Bandwidth;
 use crate::lease::{AttachmentKey, PortMapping};
 
@@ -95,6 +96,7 @@ impl Config {
         if VERSIONS.contains(&config.cni_version.as_str()) {
             return Ok(config);
         }
+
         let details = format!(
             "cniVersion is {:?}; supported versions: {VERSIONS:?}",
             config.cni_version

@@ -33,15 +33,20 @@ pub(crate) struct AddResult {
 
 impl AddResult {
     pub(crate) fn to_json(&self, cni_version: &str) -> Value {
+        let interfaces = self
+            .interfaces
+            .iter()
+            .map(|interface| interface.to_json(cni_version));
+        let ips = self.ips.iter().map(|address| address.to_json(cni_version));
+        let routes = self
+            .routes
+            .iter()
+            .map(|route| json!({ "dst": route.dst, "gw": route.gw }));
         json!({
             "cniVersion": cni_version,
-            "interfaces": self.interfaces.iter().map(
-                |one| one.to_json(cni_version)
-            ).collect::<Vec<_>>(),
-            "ips": self.ips.iter().map(|one| one.to_json(cni_version)).collect::<Vec<_>>(),
-            "routes": self.routes.iter().map(
-                |one| json!({ "dst": one.dst, "gw": one.gw })
-            ).collect::<Vec<_>>(),
+            "interfaces": Value::from_iter(interfaces),
+            "ips": Value::from_iter(ips),
+            "routes": Value::from_iter(routes),
             "dns": {},
         })
     }
@@ -52,6 +57,7 @@ impl Interface {
         let mut out = Map::new();
         out.insert("name".to_owned(), json!(self.name));
         out.insert("mac".to_owned(), json!(self.mac));
+        // Version 1.1.0 added the field.
         if cni_version == "1.1.0" {
             out.insert("mtu".to_owned(), json!(self.mtu));
         }

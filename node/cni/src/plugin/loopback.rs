@@ -28,10 +28,7 @@ pub(super) async fn answer(request: &Request, config: &Config) -> Result<String,
 async fn set_up(request: &Request) -> std::io::Result<()> {
     let netns = Netns::open(&request.netns)?;
     let interfaces = Interfaces::connect(&netns).await?;
-    let interface = interfaces
-        .get(&request.ifname)
-        .await?
-        .ok_or(std::io::ErrorKind::NotFound)?;
+    let interface = interfaces.require(&request.ifname).await?;
     interfaces.set_up(interface.index).await
 }
 

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde_json::Value;
-
 use skep_netmodel::ServiceTranslation;
 
-use super::{AddResult, Address, Config, Error, Interface, Request, Route};
 use crate::bandwidth::Bandwidth;
+use crate::cni::{AddResult, Address, Config, Error, Interface, Request, Route};
 use crate::interface::host_prefix_len;
 use crate::lease::{Attachment, AttachmentKey};
-use crate::network::{Network, Pod, gateway};
+use crate::network::{Network, Pod};
+use crate::pod_interface::gateway;
 
 /// Handles `request` and returns the JSON of its result, which is empty for commands without a
 /// result.
@@ -34,6 +34,7 @@ async fn dispatch(network: &Network, request: &Request, config: &Config) -> Resu
             Ok(String::new())
         }
         "GC" => {
+            // Taking a missing list for an empty one would remove every pod.
             let Some(valid) = &config.valid_attachments else {
                 let details = "cni.dev/valid-attachments is missing".to_owned();
                 return Err(Error::new(
@@ -42,41 +43,15 @@ async fn dispatch(network: &Network, request: &Request, config: &Config) -> Resu
                     details,
                 ));
             };
-            network
-                .garbage_collect(&valid.iter().cloned().collect::<BTreeSet<AttachmentKey>>())
-                .await?;
+            let valid: BTreeSet<AttachmentKey> = valid.iter().cloned().collect();
+            network.garbage_collect(&valid).await?;
             Ok(String::new())
         }
         "ADD" => {
             request.validate()?;
-            let mappings = &config.runtime_config.port_mappings;
-            let pod = Pod {
-                key: key(request),
-                netns: request.netns.clone(),
-                namespace: request.arg("K8S_POD_NAMESPACE").to_owned(),
-                name: request.arg("K8S_POD_NAME").to_owned(),
-                uid: request.arg("K8S_POD_UID").to_owned(),
-                // Runtimes also list container ports without a host port.
-                port_mappings: mappings
-                    .iter()
-                    .filter(|mapping| mapping.host_port != 0)
-                    .cloned()
-                    .collect(),
-                search: config.runtime_config.dns.searches.clone(),
-                translation: config
-                    .runtime_config
-                    .annotations
-                    .as_ref()
-                    .and_then(ServiceTranslation::of_pod),
-                bandwidth: Bandwidth::chained(
-                    &config.conf_file,
-                    config.runtime_config.bandwidth.unwrap_or_default(),
-                ),
-            };
-            let attachment = network.add(pod).await?;
-            Ok(add_result(&attachment)
-                .to_json(&config.cni_version)
-                .to_string())
+            let attachment = network.add(pod(request, config)).await?;
+            let result = add_result(&attachment).to_json(&config.cni_version);
+            Ok(result.to_string())
         }
         "DEL" => {
             request.validate()?;
@@ -93,6 +68,29 @@ async fn dispatch(network: &Network, request: &Request, config: &Config) -> Resu
     }
 }
 
+fn pod(request: &Request, config: &Config) -> Pod {
+    let runtime = &config.runtime_config;
+    // Runtimes also list container ports without a host port.
+    let host_ports = runtime
+        .port_mappings
+        .iter()
+        .filter(|mapping| mapping.host_port != 0);
+    Pod {
+        key: key(request),
+        netns: request.netns.clone(),
+        namespace: request.arg("K8S_POD_NAMESPACE").to_owned(),
+        name: request.arg("K8S_POD_NAME").to_owned(),
+        uid: request.arg("K8S_POD_UID").to_owned(),
+        port_mappings: host_ports.cloned().collect(),
+        search: runtime.dns.searches.clone(),
+        translation: runtime
+            .annotations
+            .as_ref()
+            .and_then(ServiceTranslation::of_pod),
+        bandwidth: Bandwidth::chained(&config.conf_file, runtime.bandwidth.unwrap_or_default()),
+    }
+}
+
 fn key(request: &Request) -> AttachmentKey {
     AttachmentKey {
         container_id: request.container_id.clone(),
@@ -101,26 +99,23 @@ fn key(request: &Request) -> AttachmentKey {
 }
 
 fn add_result(attachment: &Attachment) -> AddResult {
-    let sandbox = Some(attachment.netns.to_string_lossy().into_owned());
-    let name = attachment.ifname.clone();
-    let mac = attachment.pod_mac.to_string();
-    let pod = Interface {
-        name,
-        mac,
-        mtu: attachment.mtu,
-        sandbox,
-    };
-    let name = attachment.host_ifname.clone();
-    let mac = attachment.host_mac.to_string();
     let host = Interface {
-        name,
-        mac,
+        name: attachment.host_ifname.clone(),
+        mac: attachment.host_mac.to_string(),
         mtu: attachment.mtu,
         sandbox: None,
     };
+    let pod = Interface {
+        name: attachment.ifname.clone(),
+        mac: attachment.pod_mac.to_string(),
+        mtu: attachment.mtu,
+        sandbox: Some(attachment.netns.to_string_lossy().into_owned()),
+    };
+
     let ip = |&address: &IpAddr| Address {
         address: format!("{address}/{}", host_prefix_len(address)),
         gateway: Some(gateway(address).to_string()),
+        // The index of the pod's end in `interfaces`.
         interface: 1,
     };
     let route = |&address: &IpAddr| Route {
@@ -132,6 +127,7 @@ fn add_result(attachment: &Attachment) -> AddResult {
         .to_owned(),
         gw: gateway(address).to_string(),
     };
+
     AddResult {
         interfaces: vec![host, pod],
         ips: attachment.addresses.iter().map(ip).collect(),
@@ -148,6 +144,7 @@ fn check_prev_result(prev_result: Option<&Value>, attachment: &Attachment) -> Re
     else {
         return Ok(());
     };
+
     for &address in &attachment.addresses {
         let ours = format!("{address}/{}", host_prefix_len(address));
         let known = |ip: &Value| ip.get("address").and_then(Value::as_str) == Some(ours.as_str());
