@@ -89,10 +89,12 @@ async fn run_addon_unboxed(
         node,
     };
     let mut tasks = Tasks::new(&parts);
+    // Probes are answered while the network starts, which can take long.
     let ended = tokio::select! {
         ended = probes => ended,
         ended = async { host?; addon.serve(lookups, &mut tasks).await } => ended,
     };
+
     parts.cancel();
     tasks.stop().await;
     addon.node.release().await;
@@ -130,6 +132,7 @@ pub async fn remove_addon(state_dir: &Path) -> Result<()> {
 
 fn save_sysctls(state_dir: &Path) -> Result<()> {
     let file = state_dir.join(SYSCTLS);
+    // Later starts would save Skep's own values.
     if !file.exists() {
         skep_durable::write(&file, &serde_json::to_vec(&Sysctls::observe())?, 0o600)?;
     }
@@ -161,12 +164,14 @@ impl Addon {
     /// Returns only after an error.
     async fn serve(&mut self, lookups: Lookups, tasks: &mut Tasks) -> Result<()> {
         self.node.options.validate()?;
+        // An administrator can fix these errors while the pod waits.
         while let Err(error) = self.observe_node().await {
             self.report_unfit(&error);
             sleep(RETRY_INTERVAL).await;
         }
 
         let root = self.node.options.standalone.cgroup()?;
+        // If no kubelet's cgroup is found, the whole hierarchy counts as the pods'.
         let pods = PODS_CGROUPS
             .iter()
             .map(|name| root.join(name))
@@ -214,6 +219,7 @@ impl Addon {
                 file.display()
             );
         }
+
         let own = ListParams::default().fields(&format!("metadata.name={}", options.name));
         let listed = timeout(
             REQUEST_TIMEOUT,
@@ -249,6 +255,7 @@ impl Addon {
             .publish(true)
             .context("write the CNI configuration")?;
         tracing::info!(node = self.node.options.name, "network is up");
+
         let now = jiff::Timestamp::now().strftime("%FT%TZ").to_string();
         let condition = json!({
             "type": "NetworkUnavailable",

@@ -1,5 +1,5 @@
 //! Decides which addresses this node announces: to routers by BGP, and on its interfaces by ARP and
-//! neighbour discovery. Also writes the pods' egress gateways.
+//! neighbor discovery. Also writes the pods' egress gateways.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::OptionFuture;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::watcher::Event;
@@ -29,11 +30,11 @@ use crate::resources::{Kind, Objects};
 
 /// A node with this label announces no load balancer address.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// How long the kernel answers without the daemon.
-const VALID: Duration = Duration::from_secs(4);
-const RENEW: Duration = Duration::from_secs(1);
+/// How long the kernel answers ARP and neighbor solicitations without a renewal by the daemon.
+const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(4);
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// For this long, a new address is announced again at each renewal, since a packet may be lost.
-const FRESH: Duration = Duration::from_secs(3);
+const REPEAT_FOR: Duration = Duration::from_secs(3);
 
 /// The addresses to announce at layer 2.
 #[derive(Clone, Debug, Deserialize)]
@@ -64,7 +65,7 @@ pub(crate) type Routed = Option<(BTreeMap<String, String>, BTreeSet<IpAddr>)>;
 /// The announcement loop, with its inputs and last written state.
 pub(crate) struct Announcer {
     datapath: Arc<Datapath>,
-    releases: bool,
+    releases_on_stop: bool,
     service_cidrs: Vec<IpNet>,
     /// Egress addresses that were refused.
     in_use: Vec<IpAddr>,
@@ -102,7 +103,7 @@ impl Announcer {
         let holders = watch::Sender::default();
         Self {
             datapath,
-            releases: options.teardown,
+            releases_on_stop: options.teardown,
             service_cidrs: options.service_cidrs.clone(),
             in_use: Vec::new(),
             node,
@@ -137,21 +138,26 @@ impl Announcer {
     /// Runs until `stop`.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         loop {
-            let mut is_pods = false;
+            let mut only_pods_changed = false;
+            let renewal = OptionFuture::from(self.renew_at.map(tokio::time::sleep_until));
             tokio::select! {
                 () = stop.cancelled() => break,
-                () = tokio::time::sleep_until(self.renew_at.unwrap_or_else(Instant::now)), if self.renew_at.is_some() => self.renew_at = None,
+                Some(()) = renewal => self.renew_at = None,
                 () = self.layer2.changed() => {}
                 () = self.egress.changed() => {}
-                () = self.pods.changed() => is_pods = true,
+                () = self.pods.changed() => only_pods_changed = true,
                 Ok(()) = self.balancers.changed() => {}
                 Ok(()) = self.holders.changed() => {}
-                Some(event) = self.node.next() => if let Event::Apply(node) | Event::InitApply(node) = event {
-                    self.labels = Some(node.labels().clone());
-                    self.candidate.owner = node.owner_ref(&());
-                },
+                Some(event) = self.node.next() => {
+                    if let Event::Apply(node) | Event::InitApply(node) = event {
+                        self.labels = Some(node.labels().clone());
+                        self.candidate.owner = node.owner_ref(&());
+                    }
+                }
             }
-            let written = match self.gateways.clone().filter(|_| is_pods) {
+
+            // A pod's change cannot move an address, so the last plan still holds.
+            let written = match self.gateways.clone().filter(|_| only_pods_changed) {
                 Some(gateways) => self.write_gateways(gateways),
                 None => self.reconcile(&stop),
             };
@@ -160,16 +166,18 @@ impl Announcer {
                     error = &error as &dyn std::error::Error,
                     "failed to announce addresses; retrying"
                 );
-                self.renew_at = Some(Instant::now().plus(RENEW));
+                self.renew_at = Some(Instant::now().plus(RENEW_INTERVAL));
             }
         }
+
+        // A subscriber that no longer reads would block the shared watch while the election ends.
         drop(self.node);
         self.election.join_all().await;
     }
 
     fn reconcile(&mut self, stop: &CancellationToken) -> Result<(), skep_bpf::Error> {
         // With an incomplete list, addresses of the last daemon would be withdrawn.
-        let (Some(labels), Some(mut balanced)) =
+        let (Some(labels), Some(mut load_balancer_ips)) =
             (self.labels.clone(), self.balancers.borrow().clone())
         else {
             return Ok(());
@@ -178,34 +186,45 @@ impl Announcer {
             return Ok(());
         }
         if labels.contains_key(EXCLUDED) {
-            balanced.clear();
+            load_balancer_ips.clear();
         }
+
         let selected: Vec<_> = self
             .layer2
             .iter()
-            .filter(|one| one.selects(&labels))
+            .filter(|object| object.selects(&labels))
             .collect();
-        let is_on_link = |address: &&IpAddr| selected.iter().any(|one| one.spec().covers(address));
+        let is_on_link =
+            |address: &&IpAddr| selected.iter().any(|object| object.spec().covers(address));
         let own = self
             .egress
             .iter()
-            .filter(|one| one.selects(&labels))
-            .flat_map(|one| &one.spec().addresses);
+            .filter(|object| object.selects(&labels))
+            .flat_map(|object| &object.spec().addresses);
         // If some nodes announce an address on their interfaces, its holder must be one of them.
         let can_announce = |address: &&IpAddr| {
-            is_on_link(address) || !self.layer2.iter().any(|one| one.spec().covers(address))
+            is_on_link(address)
+                || !self
+                    .layer2
+                    .iter()
+                    .any(|object| object.spec().covers(address))
         };
         let mut egress: BTreeSet<IpAddr> = own.filter(can_announce).copied().collect();
-        let is_of_node = |address: &IpAddr| self.datapath.is_of_a_node(*address).unwrap_or(true);
-        let is_of_service = |address: &IpAddr| {
-            balanced.contains(address)
+
+        // If the lookup fails, the address counts as taken.
+        let is_node_address =
+            |address: &IpAddr| self.datapath.is_of_a_node(*address).unwrap_or(true);
+        let is_service_address = |address: &IpAddr| {
+            load_balancer_ips.contains(address)
                 || self
                     .service_cidrs
                     .iter()
                     .any(|range| range.contains(address))
         };
         let in_use: Vec<IpAddr> = egress
-            .extract_if(.., |address| is_of_node(address) || is_of_service(address))
+            .extract_if(.., |address| {
+                is_node_address(address) || is_service_address(address)
+            })
             .collect();
         if in_use != self.in_use {
             tracing::warn!(
@@ -214,25 +233,22 @@ impl Announcer {
             );
             self.in_use = in_use;
         }
-        let on_interfaces = balanced
+
+        let on_interfaces = load_balancer_ips
             .iter()
             .filter(is_on_link)
-            .filter(|address| !is_of_node(address));
+            .filter(|address| !is_node_address(address));
         let wanted: BTreeSet<IpAddr> = on_interfaces.chain(&egress).copied().collect();
         self.wanted.send_replace(wanted.clone());
+        // A node that holds no address still needs the holders, to find the egress gateways.
         if self.election.is_empty() && (!wanted.is_empty() || self.egress.iter().next().is_some()) {
-            let candidate = self.candidate.clone();
-            let releases = self.releases;
-            let stop = stop.clone();
-            self.election.spawn(async move {
-                skep_supervisor::supervise("address-election", &stop, || {
-                    candidate.clone().run(releases, stop.clone())
-                })
-                .await;
-            });
+            let election =
+                run_election(self.candidate.clone(), self.releases_on_stop, stop.clone());
+            self.election.spawn(election);
         }
 
         let holders = self.holders.borrow().clone();
+        // A running election must first list its Leases. Without one, nobody holds an address.
         let Some(holders) = holders.or_else(|| self.election.is_empty().then(BTreeMap::new)) else {
             return Ok(());
         };
@@ -243,30 +259,32 @@ impl Announcer {
         };
         let owned: BTreeSet<IpAddr> = wanted.iter().filter(is_own).copied().collect();
         let on_interfaces = owned.iter().filter(is_on_link).copied().collect();
+
         // The kernel must know an egress address before packets come to it.
         let gateways = self.plan_gateways(&holders, &owned);
         self.pods.follow(
             self.egress
                 .iter()
-                .flat_map(|one| &one.spec().namespaces)
+                .flat_map(|object| &object.spec().namespaces)
                 .collect(),
         );
         let written = self.write_gateways(gateways);
-        balanced.extend(owned.intersection(&egress));
-        let routed = Some((labels, balanced));
+
+        load_balancer_ips.extend(owned.intersection(&egress));
+        let routed = Some((labels, load_balancer_ips));
         self.routed
             .send_if_modified(|former| std::mem::replace(former, routed) != *former);
         self.write_interfaces(&on_interfaces).and(written)
     }
 
-    /// Of several objects for one namespace, the first one by name counts.
+    /// If several objects name one namespace, the first by name counts.
     fn plan_gateways(
         &self,
         holders: &BTreeMap<IpAddr, Holder>,
         owned: &BTreeSet<IpAddr>,
     ) -> Gateways {
         let mut gateways = Gateways::new();
-        for spec in self.egress.iter().map(|one| one.spec()) {
+        for spec in self.egress.iter().map(|object| object.spec()) {
             for address in &spec.addresses {
                 let other = holders
                     .get(address)
@@ -290,10 +308,11 @@ impl Announcer {
     }
 
     fn write_gateways(&mut self, gateways: Gateways) -> Result<(), skep_bpf::Error> {
-        let is_all = self.gateways.take().as_ref() != Some(&gateways);
+        // Taken, so that a failed write is followed by a full one.
+        let is_full = self.gateways.take().as_ref() != Some(&gateways);
         if self.pods.is_listed() {
             self.datapath
-                .set_gateways(&self.pods.plan(&gateways, is_all), is_all)?;
+                .set_gateways(&self.pods.plan(&gateways, is_full), is_full)?;
             self.gateways = Some(gateways);
         }
         Ok(())
@@ -308,6 +327,7 @@ impl Announcer {
         if is_same && (addresses.is_empty() || self.renew_at.is_some_and(|at| at > now)) {
             return Ok(());
         }
+
         let current = self.on_interfaces.get_or_insert_default();
         current.retain(|address, _| addresses.contains(address));
         for address in addresses {
@@ -316,10 +336,19 @@ impl Announcer {
                 now
             });
         }
-        let fresh = current.iter().filter(|(_, since)| now - **since < FRESH);
+
+        let fresh = current
+            .iter()
+            .filter(|(_, since)| now - **since < REPEAT_FOR);
         let fresh: BTreeSet<IpAddr> = fresh.map(|(address, _)| *address).collect();
-        self.renew_at = Some(now.plus(RENEW));
+        self.renew_at = Some(now.plus(RENEW_INTERVAL));
         self.datapath
-            .announce(addresses, &fresh, VALID, &mut self.memberships)
+            .announce(addresses, &fresh, ANNOUNCEMENT_TTL, &mut self.memberships)
     }
+}
+
+/// Runs the election until `stop`, and restarts it after a panic.
+async fn run_election(candidate: Candidate, releases_on_stop: bool, stop: CancellationToken) {
+    let run = || candidate.clone().run(releases_on_stop, stop.clone());
+    skep_supervisor::supervise("address-election", &stop, run).await;
 }

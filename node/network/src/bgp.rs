@@ -2,17 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::net::{IpAddr, Ipv4Addr};
+use std::io;
+use std::net::{AddrParseError, IpAddr, Ipv4Addr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
 use futures::future::join_all;
 use ipnet::IpNet;
 use kube::ResourceExt as _;
 use parking_lot::Mutex;
 use serde::Deserialize;
-use skep_bgp::{BfdSession, BfdState, BfdStatus, BfdTimers, Session, Settings, State, Status};
+use skep_bgp::{
+    BfdSession, BfdState, BfdStatus, BfdTimers, CommunityError, Session, Settings, State, Status,
+};
 use skep_observe::v1;
 use skep_telemetry::{Component, Sample, labels, write_metric};
 use tokio::sync::watch;
@@ -23,7 +26,7 @@ use crate::options::Options;
 use crate::resources::{Kind, Object, Objects};
 
 /// Interval for rereading the password files.
-const RESYNC: Duration = Duration::from_secs(10);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 type BgpPeer = Object<Spec>;
 
@@ -60,21 +63,33 @@ impl Kind for Spec {
     const PLURAL: &str = "bgppeers";
 }
 
+/// Why a `BGPPeer` gets no session. `skep net bgp` shows only the message, so it includes the
+/// cause.
+#[derive(Debug, thiserror::Error)]
+enum PeerError {
+    #[error("address: {0}")]
+    Address(AddrParseError),
+    #[error(transparent)]
+    Community(#[from] CommunityError),
+    #[error("read the password in {}: {error}", file.display())]
+    Password { file: PathBuf, error: io::Error },
+}
+
 /// A peer with the status of its sessions.
-struct Shown {
+struct PeerStatus {
     peer: Arc<BgpPeer>,
     /// An error is the reason why the peer has no session.
-    bgp: Result<watch::Receiver<Status>, String>,
+    bgp: Result<watch::Receiver<Status>, PeerError>,
     bfd: Option<watch::Receiver<BfdStatus>>,
 }
 
 /// The peers that select this node, for `skep net bgp` and the metrics.
 #[derive(Default)]
-pub(crate) struct Peers(Mutex<Vec<Shown>>);
+pub(crate) struct Peers(Mutex<Vec<PeerStatus>>);
 
 impl skep_observe::Bgp for Peers {
     fn sessions(&self) -> Vec<v1::BgpSession> {
-        let row = |Shown { peer, bgp, bfd }: &Shown| {
+        let row = |PeerStatus { peer, bgp, bfd }: &PeerStatus| {
             let status = bgp.as_ref().map(|status| status.borrow().clone());
             let current = status.as_ref().ok();
             let bfd = bfd.as_ref().map(|status| status.borrow().clone());
@@ -97,7 +112,7 @@ impl skep_observe::Bgp for Peers {
                     .flat_map(|status| &status.announced)
                     .map(text)
                     .collect(),
-                error: status.map_or_else(Clone::clone, |status| status.error),
+                error: status.map_or_else(ToString::to_string, |status| status.error),
                 bfd_state: bfd
                     .as_ref()
                     .map(|status| format!("{:?}", status.state))
@@ -114,23 +129,30 @@ impl Peers {
         let peers = Arc::downgrade(self);
         Component::Node.registry().add_source(move |text| {
             let Some(peers) = peers.upgrade() else { return };
-            let shown = peers.0.lock();
-            let mut write = |name, kind, help, of: fn(&Shown) -> Option<u64>| {
-                let sample = |one: &Shown| {
+            let peers_status = peers.0.lock();
+            let mut write = |name, kind, help, of: fn(&PeerStatus) -> Option<u64>| {
+                let sample = |status: &PeerStatus| {
                     Some(Sample::new(
-                        labels([("peer", &*one.peer.name_any())]),
-                        of(one)? as f64,
+                        labels([("peer", &*status.peer.name_any())]),
+                        of(status)? as f64,
                     ))
                 };
-                write_metric(text, name, kind, help, shown.iter().filter_map(sample));
+                write_metric(
+                    text,
+                    name,
+                    kind,
+                    help,
+                    peers_status.iter().filter_map(sample),
+                );
             };
             write(
                 "skep_bgp_session_up",
                 "gauge",
                 "1 while the BGP session is established",
-                |one| {
+                |status| {
                     Some(
-                        one.bgp
+                        status
+                            .bgp
                             .as_ref()
                             .is_ok_and(|status| status.borrow().state == State::Established)
                             .into(),
@@ -141,13 +163,13 @@ impl Peers {
                 "skep_bfd_session_up",
                 "gauge",
                 "1 while the BFD session is up",
-                |one| Some((one.bfd.as_ref()?.borrow().state == BfdState::Up).into()),
+                |status| Some((status.bfd.as_ref()?.borrow().state == BfdState::Up).into()),
             );
             write(
                 "skep_bfd_session_downs_total",
                 "counter",
                 "How often the BFD session went down",
-                |one| Some(one.bfd.as_ref()?.borrow().downs),
+                |status| Some(status.bfd.as_ref()?.borrow().downs),
             );
         });
     }
@@ -175,14 +197,14 @@ struct Plan {
     bfd: Option<BfdTimers>,
 }
 
-type Planned = Vec<(Arc<BgpPeer>, Result<Plan>)>;
+type Planned = Vec<(Arc<BgpPeer>, Result<Plan, PeerError>)>;
 
 /// Runs until `stop`. Routers are then notified, unless the pods keep running without the daemon.
 pub(crate) async fn run(
     options: Options,
     client: kube::Client,
     mut routed: watch::Receiver<Routed>,
-    shown: Arc<Peers>,
+    peers_status: Arc<Peers>,
     stop: CancellationToken,
 ) {
     let mut peers = Objects::<Spec>::watch(&client);
@@ -191,10 +213,12 @@ pub(crate) async fn run(
         let has_peers = peers.iter().next().is_some();
         tokio::select! {
             () = stop.cancelled() => break,
-            () = tokio::time::sleep(RESYNC), if has_peers => {}
+            () = tokio::time::sleep(RESYNC_INTERVAL), if has_peers => {}
             Ok(()) = routed.changed() => {}
             () = peers.changed() => {}
         }
+
+        // A session that started without its addresses would withdraw those of the last daemon.
         let Some((labels, addresses)) = routed.borrow().clone() else {
             continue;
         };
@@ -203,8 +227,9 @@ pub(crate) async fn run(
             .map(|peer| (Arc::clone(peer), plan(peer.spec(), &options, &addresses)))
             .collect();
         let statuses = sessions.apply(planned).await;
-        *shown.0.lock() = statuses;
+        *peers_status.0.lock() = statuses;
     }
+
     if options.teardown {
         sessions.apply(Vec::new()).await;
     } else {
@@ -212,7 +237,7 @@ pub(crate) async fn run(
     }
 }
 
-fn plan(spec: &Spec, options: &Options, addresses: &BTreeSet<IpAddr>) -> Result<Plan> {
+fn plan(spec: &Spec, options: &Options, addresses: &BTreeSet<IpAddr>) -> Result<Plan, PeerError> {
     let pod_cidrs = options
         .pod_cidrs
         .iter()
@@ -234,49 +259,46 @@ fn plan(spec: &Spec, options: &Options, addresses: &BTreeSet<IpAddr>) -> Result<
     })
 }
 
-fn settings(spec: &Spec, options: &Options) -> Result<Settings> {
-    let password = spec.password_file.as_ref().map(|name| {
-        let file = options.state_dir.join("bgp").join(name);
-        std::fs::read(&file).with_context(|| format!("read the password in {}", file.display()))
-    });
-    let own = options.node_ips.iter().find_map(|ip| {
-        if let IpAddr::V4(ip) = ip {
-            Some(*ip)
-        } else {
-            None
+fn settings(spec: &Spec, options: &Options) -> Result<Settings, PeerError> {
+    let address: IpAddr = spec.address.parse().map_err(PeerError::Address)?;
+    let communities = spec.communities.iter().map(|text| text.parse());
+    let communities = communities.collect::<Result<_, _>>()?;
+    let password = match &spec.password_file {
+        Some(name) => {
+            let file = options.state_dir.join("bgp").join(name);
+            std::fs::read(&file).map_err(|error| PeerError::Password { file, error })?
         }
-    });
-    let mut hash = DefaultHasher::new();
-    options.node_ips.hash(&mut hash);
+        None => Vec::new(),
+    };
+
     Ok(Settings {
-        peer: (
-            spec.address.parse::<IpAddr>().context("address")?,
-            spec.port,
-        )
-            .into(),
+        peer: (address, spec.port).into(),
         peer_asn: spec.peer_asn,
         local_asn: spec.local_asn,
-        // Any nonzero number is valid (RFC 6286), but some routers require a valid host address.
-        router_id: own.unwrap_or_else(|| Ipv4Addr::from(10 << 24 | hash.finish() as u32 >> 8)),
+        router_id: router_id(&options.node_ips),
         next_hops: options.node_ips.clone(),
         hold_time_s: spec.hold_time_seconds,
         restart_time_s: spec.graceful_restart_seconds,
-        communities: spec
-            .communities
-            .iter()
-            .map(|text| text.parse())
-            .collect::<Result<_, _>>()?,
-        password: password
-            .transpose()?
-            .unwrap_or_default()
-            .trim_ascii_end()
-            .to_vec(),
+        communities,
+        // Editors end a file with a newline, which is not part of the password.
+        password: password.trim_ascii_end().to_vec(),
     })
+}
+
+/// The node's IPv4 address, or else an address in 10.0.0.0/8 that is derived from its IPv6 one. Any
+/// nonzero number is valid (RFC 6286), but some routers require a valid host address.
+fn router_id(node_ips: &[IpAddr]) -> Ipv4Addr {
+    if let Some(IpAddr::V4(address)) = node_ips.iter().find(|address| address.is_ipv4()) {
+        return *address;
+    }
+    let mut hash = DefaultHasher::new();
+    node_ips.hash(&mut hash);
+    Ipv4Addr::from(10 << 24 | hash.finish() as u32 >> 8)
 }
 
 impl Sessions {
     /// Ends the sessions whose settings differ from the plan, and starts those that are missing.
-    async fn apply(&mut self, planned: Planned) -> Vec<Shown> {
+    async fn apply(&mut self, planned: Planned) -> Vec<PeerStatus> {
         let is_planned = |name: &String, it: &Settings| {
             planned.iter().any(|(peer, plan)| {
                 peer.name_any() == *name && plan.as_ref().is_ok_and(|new| new.settings == *it)
@@ -288,26 +310,22 @@ impl Sessions {
             .collect();
         join_all(ended.into_iter().map(|(_, it)| it.session.cease())).await;
         self.apply_bfd(&planned).await;
-        let show = |(peer, plan): (Arc<BgpPeer>, Result<Plan>)| {
+
+        let show = |(peer, plan): (Arc<BgpPeer>, Result<Plan, PeerError>)| {
             let with_bfd = plan.as_ref().ok().filter(|plan| plan.bfd.is_some());
             let bfd = with_bfd
                 .and_then(|plan| self.bfd.get(&plan.settings.peer.ip()))
                 .map(BfdSession::status);
-            let bgp = plan
-                .map(|plan| self.ensure_bgp(peer.name_any(), plan))
-                .map_err(|error| format!("{error:#}"));
-            Shown { peer, bgp, bfd }
+            let bgp = plan.map(|plan| self.ensure_bgp(peer.name_any(), plan));
+            PeerStatus { peer, bgp, bfd }
         };
         planned.into_iter().map(show).collect()
     }
 
-    fn ensure_bgp(
-        &mut self,
-        name: String,
-        Plan {
+    fn ensure_bgp(&mut self, name: String, plan: Plan) -> watch::Receiver<Status> {
+        let Plan {
             settings, prefixes, ..
-        }: Plan,
-    ) -> watch::Receiver<Status> {
+        } = plan;
         let speaker = self.bgp.entry(name).or_insert_with(|| {
             let (prefixes, announced) = watch::channel(prefixes.clone());
             Speaker {
@@ -322,8 +340,9 @@ impl Sessions {
         speaker.session.status()
     }
 
-    /// Of several peers with one address, the first by name sets the timers.
+    /// If several peers have one address, the first by name sets the timers.
     async fn apply_bfd(&mut self, planned: &Planned) {
+        // Reversed, because the last entry for a key stays in the map.
         let plans = planned
             .iter()
             .rev()
@@ -336,6 +355,7 @@ impl Sessions {
             .extract_if(.., |address, _| !wanted.contains_key(address))
             .collect();
         join_all(ended.into_iter().map(|(_, session)| session.disable())).await;
+
         for (address, timers) in wanted {
             if let Some(session) = self.bfd.get(&address) {
                 session.set_timers(timers);
@@ -344,7 +364,7 @@ impl Sessions {
             match BfdSession::start(address, timers) {
                 Ok(session) => drop(self.bfd.insert(address, session)),
                 Err(error) => {
-                    tracing::warn!(peer = %address, %error, "failed to start BFD; retrying")
+                    tracing::warn!(peer = %address, %error, "failed to start BFD; retrying");
                 }
             }
         }
@@ -358,14 +378,9 @@ impl Sessions {
                 .bgp
                 .values()
                 .map(|speaker| &speaker.settings)
-                .filter(|one| one.peer.ip() == address);
-            session.pause(Duration::from_secs(
-                settings
-                    .map(|one| one.restart_time_s)
-                    .max()
-                    .unwrap_or(0)
-                    .into(),
-            ))
+                .filter(|settings| settings.peer.ip() == address);
+            let restart_time_s = settings.map(|settings| settings.restart_time_s).max();
+            session.pause(Duration::from_secs(restart_time_s.unwrap_or(0).into()))
         };
         join_all(self.bfd.into_iter().map(pause)).await;
     }

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between two reports.
-const QUIET: Duration = Duration::from_mins(1);
+const REPORT_INTERVAL: Duration = Duration::from_mins(1);
 const ADVICE: &str = "New connections were refused, because the connection table or their sender's share of it is full. \
     Find the sender with `skep net flows --since 10m --verdict dropped`, or raise --conntrack-max.";
 
@@ -21,6 +21,7 @@ pub(crate) async fn run(
     node: ObjectReference,
     stop: CancellationToken,
 ) {
+    // Refusals from before this daemon's start are not reported.
     let mut reported = refusals(&datapath).unwrap_or(0);
     let mut reported_at = None::<Instant>;
     while stop
@@ -36,14 +37,16 @@ pub(crate) async fn run(
         };
         match tokio::task::spawn_blocking(sweep).await {
             Ok(Ok(refused))
-                if refused > reported && reported_at.is_none_or(|at| at.elapsed() > QUIET) =>
+                if refused > reported
+                    && reported_at.is_none_or(|at| at.elapsed() > REPORT_INTERVAL) =>
             {
                 tracing::warn!(
                     packets = refused - reported,
                     "connection table or a share of it is full; refusing new connections"
                 );
                 recorder.event(EventType::Warning, node.clone(), "ConntrackFull", ADVICE);
-                (reported, reported_at) = (refused, Some(Instant::now()));
+                reported = refused;
+                reported_at = Some(Instant::now());
             }
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {
@@ -52,11 +55,13 @@ pub(crate) async fn run(
                     "failed to remove expired connections"
                 );
             }
+            // The sweep panicked. The supervisor restarts the loop.
             Err(_) => return,
         }
     }
 }
 
+/// The number of packets that were dropped because the table or a share of it was full.
 fn refusals(datapath: &Datapath) -> Result<u64, Error> {
     let counters = datapath.inspect().counters()?;
     Ok(counters

@@ -16,7 +16,8 @@ const TTL: Duration = Duration::from_secs(5);
 #[doc(alias = "limit")]
 const LOOKUPS_MAX: usize = 512;
 
-/// Its methods block, and must not be called on a worker of the runtime.
+/// A cached lookup of other nodes' pods. Its methods block, so they must not be called on a worker
+/// of the runtime.
 pub(crate) struct PodDirectory {
     client: Client,
     runtime: Handle,
@@ -63,6 +64,7 @@ impl PodDirectory {
                 address: address.to_string(),
                 name: String::new(),
             });
+            // An unknown address gets an empty name, so `None` means that the request failed.
             cache.has_failed = found.is_none();
             cache.names.insert(
                 address,

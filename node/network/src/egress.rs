@@ -54,16 +54,15 @@ struct Owner {
 
 impl Pods {
     pub(crate) fn new(replica: Replica, node: String) -> Self {
-        let (namespaces, events, by_address, by_pod, changed) = Default::default();
         Self {
             replica,
             node,
-            namespaces,
-            events,
+            namespaces: BTreeSet::new(),
+            events: None,
             listing: Listing::new(),
-            by_address,
-            by_pod,
-            changed,
+            by_address: BTreeMap::new(),
+            by_pod: HashMap::new(),
+            changed: BTreeSet::new(),
         }
     }
 
@@ -75,6 +74,7 @@ impl Pods {
         self.by_address
             .retain(|_, owner| namespaces.contains(&owner.namespace));
         self.namespaces = namespaces.into_iter().cloned().collect();
+        // A new subscription starts with a list, which has the pods of the added namespaces.
         self.events = (!self.namespaces.is_empty()).then(|| self.replica.events());
         self.listing = Listing::new();
     }
@@ -108,6 +108,7 @@ impl Pods {
         let namespace = pod.namespace().unwrap_or_default();
         let uid = pod.uid();
         for address in self.by_pod.remove(&uid).unwrap_or_default() {
+            // A newer pod may already have the address.
             if self
                 .by_address
                 .get(&address)
@@ -117,9 +118,11 @@ impl Pods {
                 self.changed.insert(address);
             }
         }
-        let (Some(spec), Some(status), true) =
-            (&pod.spec, &pod.status, self.namespaces.contains(&namespace))
-        else {
+
+        if !self.namespaces.contains(&namespace) {
+            return;
+        }
+        let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else {
             return;
         };
         let addresses: Vec<IpAddr> = status
@@ -148,7 +151,7 @@ impl Pods {
     pub(crate) fn plan(
         &mut self,
         gateways: &Gateways,
-        is_all: bool,
+        is_full: bool,
     ) -> BTreeMap<IpAddr, Option<Gateway>> {
         let changed = std::mem::take(&mut self.changed);
         let entry = |address: IpAddr| {
@@ -158,15 +161,14 @@ impl Pods {
             });
             (address, gateway)
         };
-        if !is_all {
+        if !is_full {
             return changed.into_iter().map(entry).collect();
         }
-        let own = gateways.values().filter_map(|gateway| {
-            if let Gateway::Here(own) = gateway {
-                Some((*own, Some(*gateway)))
-            } else {
-                None
-            }
+
+        // The egress addresses that this node holds have entries too.
+        let own = gateways.values().filter_map(|gateway| match gateway {
+            Gateway::Here(own) => Some((*own, Some(*gateway))),
+            _ => None,
         });
         self.by_address
             .keys()

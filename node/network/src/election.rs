@@ -27,20 +27,20 @@ const NAMESPACE: &str = "kube-node-lease";
 /// The label of both kinds of Leases.
 const LABEL: &str = "skep.io/address-election";
 /// Lease name prefixes. The API server lets nodes write no other Leases.
-const ADDRESS: &str = "address.skep.io.";
-const HEARTBEAT: &str = "heartbeat.skep.io.";
+const ADDRESS_PREFIX: &str = "address.skep.io.";
+const HEARTBEAT_PREFIX: &str = "heartbeat.skep.io.";
 /// An annotation: an address of each of the holder's pod CIDRs.
 const VIA: &str = "skep.io/via";
 
 const TICK: Duration = Duration::from_millis(100);
-const BEAT: Duration = Duration::from_millis(400);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(400);
 /// A holder is dead if the watch shows no heartbeat for this long, and the API server then shows
 /// none for as long again.
-const SILENCE: Duration = Duration::from_millis(600);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(600);
 /// Candidates wait for a random part of this, so that addresses are spread over them.
 const JITTER_MS: u64 = 100;
 /// After a write, the time for the watch to show it.
-const PAUSE: Duration = Duration::from_millis(300);
+const WRITE_SETTLE: Duration = Duration::from_millis(300);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The node that has an address.
@@ -58,7 +58,7 @@ pub(crate) type Holders = Option<BTreeMap<IpAddr, Holder>>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Action {
-    Beat,
+    Heartbeat,
     Acquire(IpAddr),
     Release(IpAddr),
     /// Releases a dead holder's addresses that this node wants.
@@ -86,34 +86,49 @@ impl Candidate {
             .default_backoff()
             .boxed();
         let mut listing = Listing::new();
-        let mut heard = BTreeMap::new();
+        let mut last_heartbeats = BTreeMap::new();
         let mut work = JoinSet::new();
-        let mut busy = BTreeSet::new();
+        let mut in_flight = BTreeSet::new();
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = stop.cancelled() => break,
                 Some(done) = work.join_next() => match done {
-                    Ok(done) => drop(busy.remove(&done)),
-                    // An action has panicked, and would stay busy. The election is restarted.
+                    Ok(done) => drop(in_flight.remove(&done)),
+                    // An action has panicked, and would stay in flight. The election is restarted.
                     Err(_) => return,
                 },
                 Some(event) = leases.next() => match event {
-                    Ok(event) => listing.update(event).into_iter().for_each(|update| self.observe(update, &mut heard)),
+                    Ok(event) => {
+                        if let Some(update) = listing.update(event) {
+                            self.observe(update, &mut last_heartbeats);
+                        }
+                    }
                     Err(error) => tracing::warn!(%error, "failed to watch address Leases"),
                 },
                 _ = tick.tick() => {
-                    let actions = self.holders.borrow().as_ref().map(|holders| plan(&self.node, &self.wanted.borrow(), holders, &heard));
-                    for action in actions.into_iter().flatten().filter(|action| busy.insert(action.clone())) {
-                        work.spawn(self.clone().apply(action));
+                    for action in self.due_actions(&last_heartbeats) {
+                        if in_flight.insert(action.clone()) {
+                            work.spawn(self.clone().apply(action));
+                        }
                     }
                 }
             }
         }
+
+        // Stopped first, or an action could acquire an address after its release.
         work.shutdown().await;
         if releases {
             let _late = timeout(REQUEST_TIMEOUT, self.delete(self.owned_by(&self.node))).await;
+        }
+    }
+
+    /// Nothing is due before the Leases are listed.
+    fn due_actions(&self, last_heartbeats: &BTreeMap<String, Instant>) -> BTreeSet<Action> {
+        match &*self.holders.borrow() {
+            Some(holders) => plan(&self.node, &self.wanted.borrow(), holders, last_heartbeats),
+            None => BTreeSet::new(),
         }
     }
 
@@ -121,14 +136,15 @@ impl Candidate {
         Api::namespaced(self.client.clone(), NAMESPACE)
     }
 
-    fn observe(&self, update: Update<Lease>, heard: &mut BTreeMap<String, Instant>) {
+    fn observe(&self, update: Update<Lease>, last_heartbeats: &mut BTreeMap<String, Instant>) {
         match update {
             Update::Replace(all) => drop(
                 self.holders
                     .send_replace(Some(all.iter().filter_map(decode).collect())),
             ),
             Update::Apply(lease) => {
-                heard.extend(
+                // Any write of a Lease shows that its holder is alive.
+                last_heartbeats.extend(
                     lease
                         .spec
                         .as_ref()
@@ -136,7 +152,7 @@ impl Candidate {
                 );
                 if let Some((address, holder)) = decode(&lease) {
                     self.holders.send_modify(|all| {
-                        drop(all.get_or_insert_default().insert(address, holder))
+                        drop(all.get_or_insert_default().insert(address, holder));
                     });
                 }
             }
@@ -151,18 +167,14 @@ impl Candidate {
 
     async fn apply(self, action: Action) -> Action {
         let began = Instant::now();
-        let done = timeout(REQUEST_TIMEOUT.saturating_add(SILENCE), async {
+        let done = timeout(REQUEST_TIMEOUT.saturating_add(HEARTBEAT_TIMEOUT), async {
             match &action {
-                Action::Beat => self.beat().await,
+                Action::Heartbeat => self.renew_heartbeat().await,
                 Action::Acquire(address) => self.acquire(*address).await,
                 Action::Release(address) => {
-                    self.delete(
-                        self.owned_by(&self.node)
-                            .into_iter()
-                            .filter(|(it, _)| it == address)
-                            .collect(),
-                    )
-                    .await
+                    let mut owned = self.owned_by(&self.node);
+                    owned.retain(|(owned, _)| owned == address);
+                    self.delete(owned).await
                 }
                 Action::Check(node) => self.check(node).await,
             }
@@ -172,18 +184,21 @@ impl Candidate {
             Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => {}
             Ok(Err(error)) => {
                 tracing::warn!(?action, %error, "failed to write an address election Lease");
-                sleep(SILENCE).await;
+                sleep(HEARTBEAT_TIMEOUT).await;
             }
+            // After a timeout, the next plan repeats the action if it is still needed.
             Ok(Ok(())) | Err(_) => {}
         }
-        tokio::time::sleep_until(if action == Action::Beat {
-            began
-                .plus(BEAT)
-                .minus(TICK.checked_div(2).unwrap_or_default())
+
+        // An action stays in flight until this returns, which sets the rate of its repetition.
+        let repeat_at = if action == Action::Heartbeat {
+            // Half a tick early, so that the tick that is due does not find it still in flight.
+            let half_tick = TICK.checked_div(2).unwrap_or_default();
+            began.plus(HEARTBEAT_INTERVAL).minus(half_tick)
         } else {
-            Instant::now().plus(PAUSE)
-        })
-        .await;
+            Instant::now().plus(WRITE_SETTLE)
+        };
+        tokio::time::sleep_until(repeat_at).await;
         action
     }
 
@@ -211,9 +226,9 @@ impl Candidate {
         }
     }
 
-    async fn beat(&self) -> kube::Result<()> {
+    async fn renew_heartbeat(&self) -> kube::Result<()> {
         let api = self.api();
-        let lease = self.lease(format!("{HEARTBEAT}{}", self.node));
+        let lease = self.lease(format!("{HEARTBEAT_PREFIX}{}", self.node));
         match api
             .patch(
                 &lease.name_any(),
@@ -235,6 +250,7 @@ impl Candidate {
             RandomState::new().hash_one(address) % JITTER_MS,
         ))
         .await;
+        // Another node may have won during the jitter.
         if self
             .holders
             .borrow()
@@ -249,16 +265,18 @@ impl Candidate {
             .map(drop)
     }
 
+    /// Releases a node's addresses if its heartbeat has not changed between two reads.
     /// Both reads must succeed: while the API server is unreachable, no node can renew.
     async fn check(&self, node: &str) -> kube::Result<()> {
         let api = self.api();
-        let name = format!("{HEARTBEAT}{node}");
+        let name = format!("{HEARTBEAT_PREFIX}{node}");
         let mut owned = self.owned_by(node);
         let first = api.get_opt(&name).await?;
-        sleep(SILENCE).await;
+        sleep(HEARTBEAT_TIMEOUT).await;
         if api.get_opt(&name).await? != first {
             return Ok(());
         }
+
         owned.retain(|(address, _)| self.wanted.borrow().contains(address));
         tracing::info!(
             node,
@@ -280,6 +298,7 @@ impl Candidate {
 
     async fn delete(&self, leases: Vec<(IpAddr, Option<String>)>) -> kube::Result<()> {
         let each = leases.into_iter().map(async |(address, uid)| {
+            // The UID keeps a late request from deleting the next holder's Lease.
             let params = DeleteParams::default().preconditions(Preconditions {
                 uid,
                 resource_version: None,
@@ -297,7 +316,7 @@ fn plan(
     own: &str,
     wanted: &BTreeSet<IpAddr>,
     holders: &BTreeMap<IpAddr, Holder>,
-    heard: &BTreeMap<String, Instant>,
+    last_heartbeats: &BTreeMap<String, Instant>,
 ) -> BTreeSet<Action> {
     let free = wanted
         .iter()
@@ -305,11 +324,11 @@ fn plan(
     let mut actions: BTreeSet<Action> = free.map(|address| Action::Acquire(*address)).collect();
     for (address, Holder { node, .. }) in holders {
         actions.extend(match (node == own, wanted.contains(address)) {
-            (true, true) => Some(Action::Beat),
+            (true, true) => Some(Action::Heartbeat),
             (true, false) => Some(Action::Release(*address)),
-            (false, true) => heard
+            (false, true) => last_heartbeats
                 .get(node)
-                .is_none_or(|at| at.elapsed() > SILENCE)
+                .is_none_or(|at| at.elapsed() > HEARTBEAT_TIMEOUT)
                 .then(|| Action::Check(node.clone())),
             (false, false) => None,
         });
@@ -317,12 +336,12 @@ fn plan(
     actions
 }
 
-/// A name cannot have colons, nor end in a dash.
+/// IPv6 addresses are written in full, because a name cannot contain colons or end in a dash.
 fn lease_name(address: IpAddr) -> String {
     match address {
-        IpAddr::V4(address) => format!("{ADDRESS}{address}"),
+        IpAddr::V4(address) => format!("{ADDRESS_PREFIX}{address}"),
         IpAddr::V6(address) => format!(
-            "{ADDRESS}{}",
+            "{ADDRESS_PREFIX}{}",
             address.segments().map(|part| format!("{part:x}")).join("-")
         ),
     }
@@ -331,7 +350,7 @@ fn lease_name(address: IpAddr) -> String {
 fn decode(lease: &Lease) -> Option<(IpAddr, Holder)> {
     let address: IpAddr = lease
         .name_any()
-        .strip_prefix(ADDRESS)?
+        .strip_prefix(ADDRESS_PREFIX)?
         .replace('-', ":")
         .parse()
         .ok()?;

@@ -1,4 +1,4 @@
-//! Makes, publishes and rotates the node's WireGuard keys, and writes its peers (ADR 324).
+//! Creates, publishes and rotates the node's WireGuard keys, and writes its peers (ADR 324).
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -37,20 +37,27 @@ pub(crate) struct Encryptor {
     keys: Keys,
     /// The times of keys that the Node does not show yet.
     created: HashMap<String, i64>,
-    /// Since when the Node shows two keys, and since when all nodes have accepted the newer.
-    overlap: Option<(Instant, Option<Instant>)>,
+    /// Set during a rotation.
+    overlap: Option<Overlap>,
     is_pending: bool,
+}
+
+/// The time in which the Node shows both the old and the new key.
+#[derive(Clone, Copy)]
+struct Overlap {
+    began: Instant,
+    /// Since when all nodes have accepted the new key.
+    settled: Option<Instant>,
 }
 
 impl Encryptor {
     pub(crate) fn new(client: kube::Client, wireguard: Option<Arc<WireGuard>>) -> Self {
-        let (keys, created, overlap) = Default::default();
         Self {
             api: Api::all(client),
             wireguard,
-            keys,
-            created,
-            overlap,
+            keys: Keys::default(),
+            created: HashMap::new(),
+            overlap: None,
             is_pending: false,
         }
     }
@@ -74,6 +81,7 @@ impl Encryptor {
         };
         let own = nodes.get(&options.name);
         let is_required = options.requires_encryption();
+
         let mut status = wireguard
             .status()
             .await
@@ -99,12 +107,15 @@ impl Encryptor {
                 .context("read the WireGuard devices")?;
             self.observe_keys(&status, own);
         }
+
         let remotes = plan_routing(nodes.specs(), &options.name, RoutingMode::Vxlan, &[]).remotes;
         let has_handshake = |device: usize, key: &str| {
             status.peers[device]
                 .get(key)
                 .is_some_and(|it| it.handshake.is_some())
         };
+        // In permissive mode, a node that was once reached through WireGuard does not fall back to
+        // clear text.
         let is_committed = |end| is_required || status.routes.contains_key(&end);
         let spec = plan_wireguard(
             &self.keys,
@@ -113,6 +124,7 @@ impl Encryptor {
             has_handshake,
             is_committed,
         );
+
         for (node, error) in wireguard
             .apply(&spec, &status)
             .await
@@ -126,14 +138,27 @@ impl Encryptor {
                 .await;
             ensured.context("route the tunnel through WireGuard")?;
         }
+
         self.is_pending = spec.is_pending();
-        let (began, settled) = self.overlap.unwrap_or((Instant::now(), None));
-        let settled = (!self.is_pending).then(|| settled.unwrap_or_else(Instant::now));
-        // While the API server is down, no other node learns the new key.
-        let is_published = own.is_some_and(|own| own.keys == self.keys);
-        self.overlap =
-            (is_published && self.keys.iter().all(Option::is_some)).then_some((began, settled));
+        self.update_overlap(own);
         Ok(spec.routes.into_keys().collect())
+    }
+
+    fn update_overlap(&mut self, own: Option<&NodeSpec>) {
+        // While the API server is down, no other node learns the new key, so that time does not
+        // count.
+        let is_published = own.is_some_and(|own| own.keys == self.keys);
+        if !is_published || self.keys.contains(&None) {
+            self.overlap = None;
+            return;
+        }
+
+        let now = Instant::now();
+        let overlap = self.overlap.get_or_insert(Overlap {
+            began: now,
+            settled: None,
+        });
+        overlap.settled = (!self.is_pending).then(|| overlap.settled.unwrap_or(now));
     }
 
     /// Writes the public keys to the Node, unless it has them. Call it after [`Self::write`], so
@@ -151,6 +176,7 @@ impl Encryptor {
             .into_iter()
             .zip(self.keys.iter().map(text))
             .collect();
+        // Publishing a new key answers the request for a rotation.
         if self
             .keys
             .iter()
@@ -158,6 +184,7 @@ impl Encryptor {
         {
             annotations.insert(WIREGUARD_ROTATE.to_owned(), Value::Null);
         }
+
         let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
         let params = PatchParams::default();
         tokio::time::timeout(
@@ -168,13 +195,16 @@ impl Encryptor {
         Ok(())
     }
 
-    /// The kernel has the keys, and the Node their times. A key without one is the newest.
+    /// Reads the keys from the kernel, and their creation times from the Node. A key that the Node
+    /// does not show is the newest.
     fn observe_keys(&mut self, status: &WireGuardStatus, own: Option<&NodeSpec>) {
         let published = own.iter().flat_map(|own| own.keys.iter().flatten());
         self.created
             .extend(published.map(|it| (it.key.clone(), it.created_s)));
         self.created
             .retain(|key, _| status.keys.iter().flatten().any(|it| it == key));
+
+        // A new key must look newer than the others, even if the clock was set back.
         let after_all = self
             .created
             .values()
@@ -194,8 +224,9 @@ impl Encryptor {
     fn plan_key(&self, own: Option<&NodeSpec>) -> Option<(usize, bool)> {
         match &self.keys {
             [None, None] => Some((0, true)),
+            // A rotation is under way. It ends by erasing the older key.
             [Some(first), Some(second)] => {
-                let (began, settled) = self.overlap?;
+                let Overlap { began, settled } = self.overlap?;
                 let is_over = settled.is_some_and(|at| at.elapsed() >= SETTLE)
                     || began.elapsed() >= KEY_OVERLAP_MAX;
                 is_over.then_some((usize::from(second.created_s <= first.created_s), false))

@@ -17,7 +17,7 @@ use crate::policy::PolicyTables;
 pub(crate) struct PodEndpoints {
     datapath: Arc<Datapath>,
     policy_tables: Arc<PolicyTables>,
-    /// For pods that ask for none.
+    /// The default for pods without an annotation.
     translation: ServiceTranslation,
     /// Locked while `ENDPOINTS` is written or compared, or a repair could remove a new pod.
     desired: Mutex<BTreeMap<IpAddr, EndpointSpec>>,
@@ -65,7 +65,7 @@ impl PodEndpoints {
         {
             if !attachments
                 .iter()
-                .any(|one| one.addresses.contains(&row.address))
+                .any(|attachment| attachment.addresses.contains(&row.address))
             {
                 self.datapath.remove_endpoint(&[row.address])?;
                 self.datapath.detach_pod_interface(row.ifindex)?;
@@ -90,6 +90,8 @@ impl Endpoints for PodEndpoints {
                     .try_for_each(|address| tables.attach(*address, namespace, name, known))
             })?;
         }
+
+        // Policy came first, so the pod is never reachable without it.
         self.datapath
             .attach_pod_interface(attachment.host_ifindex)?;
         let mut desired = self.desired.lock();
@@ -104,6 +106,7 @@ impl Endpoints for PodEndpoints {
     }
 
     fn detached(&self, attachment: &Attachment) -> Result<()> {
+        // The reverse order of `attached`. The lock is released before the wait for a turn.
         {
             let mut desired = self.desired.lock();
             self.datapath.remove_endpoint(&attachment.addresses)?;
@@ -144,25 +147,26 @@ impl Verify for PodEndpoints {
                 )
             })
             .collect();
+
         let mut differences = Vec::new();
         for (address, spec) in &*desired {
             let wanted = text(&spec.pod, spec.ifindex, spec.pod_mac, spec.translation);
-            let holds = current.remove(address).unwrap_or_default();
-            if wanted != holds {
+            let actual = current.remove(address).unwrap_or_default();
+            if wanted != actual {
                 let key = address.to_string();
                 differences.push(Difference {
                     table: "ENDPOINTS",
                     key,
                     desired: wanted,
-                    actual: holds,
+                    actual,
                 });
             }
         }
-        let stale = current.into_iter().map(|(address, holds)| Difference {
+        let stale = current.into_iter().map(|(address, actual)| Difference {
             table: "ENDPOINTS",
             key: address.to_string(),
             desired: String::new(),
-            actual: holds,
+            actual,
         });
         differences.extend(stale);
         Ok(differences)

@@ -48,29 +48,32 @@ pub(crate) fn none() -> BoxStream<'static, Input> {
 /// If a pod has two sandboxes, the newer one counts, because the older one is being removed.
 fn by_pod(attachments: &[Attachment]) -> BTreeMap<ObjectName, HostPorts> {
     let mut newest: BTreeMap<ObjectName, &Attachment> = BTreeMap::new();
-    for one in attachments
+    for attachment in attachments
         .iter()
-        .filter(|one| !one.port_mappings.is_empty())
+        .filter(|attachment| !attachment.port_mappings.is_empty())
     {
-        let name = if one.pod_name.is_empty() {
-            &one.container_id
+        // A sandbox that another tool created has only its ID.
+        let name = if attachment.pod_name.is_empty() {
+            &attachment.container_id
         } else {
-            &one.pod_name
+            &attachment.pod_name
         };
         let current = newest
-            .entry(ObjectName::new(&one.pod_namespace, name))
-            .or_insert(one);
-        if current.host_ifindex < one.host_ifindex {
-            *current = one;
+            .entry(ObjectName::new(&attachment.pod_namespace, name))
+            .or_insert(attachment);
+        // The kernel assigns interface indexes in ascending order.
+        if current.host_ifindex < attachment.host_ifindex {
+            *current = attachment;
         }
     }
-    let ports = |one: &Attachment| HostPorts {
-        pod: one.addresses.clone(),
-        ports: one.port_mappings.iter().map(port).collect(),
+
+    let ports = |attachment: &Attachment| HostPorts {
+        pod: attachment.addresses.clone(),
+        ports: attachment.port_mappings.iter().map(port).collect(),
     };
     newest
         .into_iter()
-        .map(|(pod, one)| (pod, ports(one)))
+        .map(|(pod, attachment)| (pod, ports(attachment)))
         .collect()
 }
 

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::OptionFuture;
 use futures::stream::{BoxStream, ReadyChunks, SelectAll, select_all};
 use kube::runtime::watcher::Event;
 use skep_clock::InstantExt as _;
@@ -31,10 +32,10 @@ impl<I> Inputs<I> {
 
     /// The pending events. An empty batch means that it is time to retry. `None` after `stop`.
     pub(crate) async fn next(&mut self, stop: &CancellationToken) -> Option<Vec<I>> {
-        let retry_at = self.retry_at;
+        let retry = OptionFuture::from(self.retry_at.map(tokio::time::sleep_until));
         tokio::select! {
             () = stop.cancelled() => None,
-            () = async { if let Some(retry_at) = retry_at { tokio::time::sleep_until(retry_at).await } }, if retry_at.is_some() => {
+            Some(()) = retry => {
                 self.retry_at = None;
                 Some(Vec::new())
             }
@@ -42,7 +43,7 @@ impl<I> Inputs<I> {
         }
     }
 
-    /// As [`Inputs::next`], but returns an empty batch if there is no event by `due`.
+    /// Like [`Inputs::next`], but returns an empty batch if there is no event by `due`.
     pub(crate) async fn next_until(
         &mut self,
         due: Option<std::time::Instant>,
@@ -93,14 +94,14 @@ pub(crate) enum Update<T> {
 
 /// Collects the objects of an initial list.
 pub(crate) struct Listing<T> {
-    fresh: Vec<T>,
+    objects: Vec<T>,
     complete: bool,
 }
 
 impl<T> Listing<T> {
     pub(crate) fn new() -> Self {
         Self {
-            fresh: Vec::new(),
+            objects: Vec::new(),
             complete: false,
         }
     }
@@ -118,17 +119,17 @@ impl<T> Listing<T> {
     }
 
     pub(crate) fn begin(&mut self) {
-        self.fresh.clear();
+        self.objects.clear();
     }
 
     pub(crate) fn add(&mut self, object: T) {
-        self.fresh.push(object);
+        self.objects.push(object);
     }
 
     /// Ends the list and returns its objects.
     pub(crate) fn end(&mut self) -> Vec<T> {
         self.complete = true;
-        std::mem::take(&mut self.fresh)
+        std::mem::take(&mut self.objects)
     }
 
     /// Whether a list has been completed at least once.

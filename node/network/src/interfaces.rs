@@ -59,17 +59,18 @@ impl Interfaces {
             has_pods,
             addresses: watch::Sender::default(),
         };
-        let there = interfaces.uplinks.subscribe().borrow().clone();
+
+        let existing = interfaces.uplinks.subscribe().borrow().clone();
         for missing in names
             .iter()
-            .filter(|name| there.iter().all(|interface| interface.name != **name))
+            .filter(|name| existing.iter().all(|interface| interface.name != **name))
         {
             tracing::warn!(
                 interface = missing,
                 "interface does not exist yet; node ports will open on it when it appears"
             );
         }
-        interfaces.write(&there).await?;
+        interfaces.write(&existing).await?;
         Ok(interfaces)
     }
 
@@ -80,21 +81,21 @@ impl Interfaces {
 
     /// Applies every change until `stop`.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let mut seen = self.uplinks.subscribe();
+        let mut uplinks = self.uplinks.subscribe();
         let mut route_mtus = self.uplinks.route_mtus();
         let mut custom_routing = self.uplinks.custom_routing();
         // Includes changes since the start.
-        seen.mark_changed();
+        uplinks.mark_changed();
         let mut failed = false;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(RETRY_AFTER), if failed => {}
-                changed = seen.changed() => if changed.is_err() { return },
+                changed = uplinks.changed() => if changed.is_err() { return },
                 changed = custom_routing.changed() => if changed.is_err() { return },
                 changed = route_mtus.changed() => if changed.is_err() { return },
             }
-            let interfaces = seen.borrow_and_update().clone();
+            let interfaces = uplinks.borrow_and_update().clone();
             let written = self.write(&interfaces).await;
             failed = written.is_err();
             if let Err(error) = written {
@@ -103,6 +104,7 @@ impl Interfaces {
                     "failed to open node ports on some interfaces; retrying"
                 );
             }
+
             let routes = route_mtus.borrow_and_update().clone();
             let is_custom = *custom_routing.borrow_and_update();
             if let Err(error) = self.write_routes(routes, is_custom).await {
@@ -127,6 +129,7 @@ impl Interfaces {
 
     async fn write(&self, interfaces: &[Uplink]) -> Result<()> {
         let specs = self.specs(interfaces);
+        // Secondary interfaces get programs, but their addresses have no node ports.
         let interfaces =
             &interfaces[..interfaces.partition_point(|interface| !interface.is_secondary)];
         if self.forwards_v6 {
@@ -135,12 +138,14 @@ impl Interfaces {
                     .with_context(|| format!("set up interface {}", interface.name))?;
             }
         }
+
         let mut addresses = self.own.clone();
         for address in interfaces.iter().flat_map(|interface| &interface.addresses) {
             if !addresses.contains(address) {
                 addresses.push(*address);
             }
         }
+
         let datapath = Arc::clone(&self.datapath);
         let known = addresses.clone();
         let served = move || {
@@ -149,9 +154,11 @@ impl Interfaces {
                 .and_then(|()| datapath.sync_interfaces(&specs))
         };
         let served = tokio::task::spawn_blocking(served).await?;
-        let changed = self.addresses.send_if_modified(|address| {
-            let changed = *address != addresses;
-            *address = addresses;
+
+        // Published even after an error, because one interface must not hold up the others.
+        let changed = self.addresses.send_if_modified(|published| {
+            let changed = *published != addresses;
+            *published = addresses;
             changed
         });
         if changed {

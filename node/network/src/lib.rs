@@ -61,6 +61,7 @@ mod services;
 mod settings;
 mod sizes;
 mod sleep;
+mod sleepers;
 mod socket;
 mod stale;
 mod traffic;

@@ -19,21 +19,21 @@ pub(crate) type Addresses = Option<BTreeSet<IpAddr>>;
 /// Follows the Services of type LoadBalancer.
 #[derive(Default)]
 pub(crate) struct LoadBalancers {
-    services: BTreeMap<ObjectName, Balanced>,
+    services: BTreeMap<ObjectName, LoadBalancer>,
     /// Services of a list in progress.
-    listed: BTreeMap<ObjectName, Balanced>,
+    listed: BTreeMap<ObjectName, LoadBalancer>,
     /// Services with `externalTrafficPolicy: Local` and a ready endpoint on this node.
     served_here: BTreeSet<ObjectName>,
     is_changed: bool,
     addresses: watch::Sender<Addresses>,
 }
 
-struct Balanced {
+struct LoadBalancer {
     addresses: Vec<IpAddr>,
     is_local: bool,
 }
 
-fn decode(service: &Service) -> Option<Balanced> {
+fn decode(service: &Service) -> Option<LoadBalancer> {
     let spec = service
         .spec
         .as_ref()
@@ -48,13 +48,13 @@ fn decode(service: &Service) -> Option<Balanced> {
     // A load balancer in proxy mode owns its address.
     let own = ingress
         .iter()
-        .filter(|one| one.ip_mode.as_deref() != Some("Proxy"));
+        .filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"));
     spec.load_balancer_class
         .as_deref()
         .is_none_or(|class| class == CLASS)
-        .then(|| Balanced {
+        .then(|| LoadBalancer {
             addresses: own
-                .filter_map(|one| one.ip.as_ref()?.parse().ok())
+                .filter_map(|ingress| ingress.ip.as_ref()?.parse().ok())
                 .collect(),
             is_local: spec.external_traffic_policy.as_deref() == Some("Local"),
         })
@@ -77,14 +77,16 @@ impl LoadBalancers {
             Event::Init => self.listed.clear(),
             Event::InitApply(service) => self
                 .listed
-                .extend(decode(service).map(|one| (name(service), one))),
+                .extend(decode(service).map(|balancer| (name(service), balancer))),
             Event::InitDone => {
-                (self.services, self.is_changed) = (std::mem::take(&mut self.listed), true)
+                self.services = std::mem::take(&mut self.listed);
+                self.is_changed = true;
             }
             Event::Apply(service) | Event::Delete(service) => {
                 let new = decode(service).filter(|_| matches!(event, Event::Apply(_)));
                 self.is_changed |= self.services.remove(&name(service)).is_some() || new.is_some();
-                self.services.extend(new.map(|one| (name(service), one)));
+                self.services
+                    .extend(new.map(|balancer| (name(service), balancer)));
             }
         }
     }
@@ -102,15 +104,21 @@ impl LoadBalancers {
         if !self.is_changed {
             return;
         }
+
         let before = self.addresses.borrow().clone().unwrap_or_default();
         let served = self
             .services
             .iter()
-            .filter(|(name, one)| !one.is_local || self.served_here.contains(name));
-        let all = served
-            .flat_map(|(name, one)| one.addresses.iter().map(move |address| (name, *address)));
+            .filter(|(name, balancer)| !balancer.is_local || self.served_here.contains(name));
+        let all = served.flat_map(|(name, balancer)| {
+            balancer
+                .addresses
+                .iter()
+                .map(move |address| (name, *address))
+        });
         let (now, later): (Vec<_>, Vec<_>) =
             all.partition(|(name, it)| before.contains(it) || !is_waiting(name));
+        // The addresses that wait are published by a later call.
         self.is_changed = !later.is_empty();
         let now = Some(now.into_iter().map(|(_, address)| address).collect());
         self.addresses

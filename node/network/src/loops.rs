@@ -496,7 +496,7 @@ fn start_watches(wiring: &mut Wiring<'_>) -> Result<()> {
         let replica = replica.clone();
         let cluster_cidrs = cluster_cidrs.clone();
         stop.run_until_cancelled_owned(async move {
-            skep_netstream::follow_watches(&client, &replica, &cluster_cidrs).await
+            skep_netstream::follow_watches(&client, &replica, &cluster_cidrs).await;
         })
     });
     Ok(())

@@ -63,6 +63,7 @@ fn write_allocators(
             used as f64 / size as f64,
         )
     });
+
     let snat_ports = inspector
         .snat_ports()?
         .first()
@@ -117,6 +118,16 @@ fn write_tiers(text: &mut String, specs: &[Arc<ServiceSpec>]) {
     );
 }
 
+/// The same label for the internal and external lists of a port, and for both families.
+fn service_label(port: &PortName) -> String {
+    let port = PortName {
+        external: false,
+        v6: false,
+        ..port.clone()
+    };
+    port.to_string()
+}
+
 /// Only unusual backends have samples, because there may be a million others.
 fn write_backends(text: &mut String, tables: &ServiceTables) {
     let specs = tables.written();
@@ -127,12 +138,7 @@ fn write_backends(text: &mut String, tables: &ServiceTables) {
             .flat_map(|spec| spec.backends.iter().map(|backend| (&spec.name, backend)))
     };
     let names = |port: &PortName, backend: &Backend, reason: Option<Ejection>| {
-        let service = PortName {
-            external: false,
-            v6: false,
-            ..port.clone()
-        }
-        .to_string();
+        let service = service_label(port);
         let end = backend.end().to_string();
         let reason = reason.map(|reason| ("reason", reason.name()));
         labels(
@@ -141,6 +147,7 @@ fn write_backends(text: &mut String, tables: &ServiceTables) {
                 .chain(reason),
         )
     };
+
     let weighted = all()
         .filter(|(_, backend)| backend.weight != WEIGHT_DEFAULT)
         .take(BACKEND_SAMPLES_MAX);
@@ -157,6 +164,7 @@ fn write_backends(text: &mut String, tables: &ServiceTables) {
         all.into_iter()
             .map(|(names, value)| Sample::new(names, value.into()))
     };
+
     let help = "Current weight of a backend, unless it is the default of 100";
     write_metric(
         text,
@@ -172,14 +180,10 @@ fn write_backends(text: &mut String, tables: &ServiceTables) {
         "1 while this node avoids a backend",
         samples(ejected),
     );
+
     let ranges = specs.iter().filter_map(|spec| {
         let range = spec.options.port_range?;
-        let service = PortName {
-            external: false,
-            v6: false,
-            ..spec.name.clone()
-        }
-        .to_string();
+        let service = service_label(&spec.name);
         Some((
             labels([("service", service.as_str())]),
             range.last - range.first + 1,
@@ -197,6 +201,13 @@ fn write_backends(text: &mut String, tables: &ServiceTables) {
 
 fn write(text: &mut String, inspector: &Inspector, tables: &ServiceTables) -> Result<(), Error> {
     write_kernel_drops(text, inspector.kernel_drops()?);
+    write_counters(text, inspector)?;
+    write_services(text, inspector, tables)?;
+    write_maps(text, inspector)?;
+    write_programs(text, inspector)
+}
+
+fn write_counters(text: &mut String, inspector: &Inspector) -> Result<(), Error> {
     let counters = inspector.counters()?;
     let count = |drops: bool, label: &'static str| {
         let rows = counters
@@ -218,7 +229,14 @@ fn write(text: &mut String, inspector: &Inspector, tables: &ServiceTables) -> Re
         "Packets and socket calls handled by the datapath",
         count(false, "event"),
     );
+    Ok(())
+}
 
+fn write_services(
+    text: &mut String,
+    inspector: &Inspector,
+    tables: &ServiceTables,
+) -> Result<(), Error> {
     let services: Vec<_> = inspector
         .service_stats()?
         .into_iter()
@@ -253,6 +271,7 @@ fn write(text: &mut String, inspector: &Inspector, tables: &ServiceTables) -> Re
         help,
         stats(|row| row.retransmits),
     );
+
     if let Some(open) = tables.open_connections() {
         let samples = services
             .iter()
@@ -265,6 +284,7 @@ fn write(text: &mut String, inspector: &Inspector, tables: &ServiceTables) -> Re
             samples,
         );
     }
+
     let latencies: Vec<_> = services
         .iter()
         .map(|(name, row)| (name.clone(), buckets(&row.latency)))
@@ -276,7 +296,10 @@ fn write(text: &mut String, inspector: &Inspector, tables: &ServiceTables) -> Re
         help,
         &latencies,
     );
+    Ok(())
+}
 
+fn write_maps(text: &mut String, inspector: &Inspector) -> Result<(), Error> {
     let maps: Vec<_> = inspector
         .maps()?
         .into_iter()
@@ -292,6 +315,7 @@ fn write(text: &mut String, inspector: &Inspector, tables: &ServiceTables) -> Re
         "Entries in use",
         entries,
     );
+
     let counted = || {
         maps.iter()
             .filter(|(_, map)| map.entries.is_some() && map.max_entries > 0)
@@ -327,7 +351,10 @@ fn write(text: &mut String, inspector: &Inspector, tables: &ServiceTables) -> Re
         "Memory used by the map",
         memory,
     );
+    Ok(())
+}
 
+fn write_programs(text: &mut String, inspector: &Inspector) -> Result<(), Error> {
     // Programs of the same name, such as those of all pods, are added up.
     let mut programs = BTreeMap::<String, (u64, u64)>::new();
     for row in inspector.programs()? {

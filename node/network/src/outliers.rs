@@ -1,4 +1,4 @@
-//! Ejects the backends that accept no connection from this node, and lets them back (ADR 318).
+//! Ejects the backends that accept no connection from this node, and restores them (ADR 318).
 //!
 //! The programs' reports are only hints, because a client whose SYNs a policy drops causes them
 //! too. The daemon's own probes decide.
@@ -145,6 +145,7 @@ pub(crate) async fn run(tables: Arc<ServiceTables>, stop: CancellationToken) {
         .await;
 }
 
+/// Corrects the connection counts that the least-connections algorithm uses.
 async fn correct(tables: &Arc<ServiceTables>) {
     let mut drift = Drift::default();
     loop {
@@ -163,6 +164,7 @@ async fn correct(tables: &Arc<ServiceTables>) {
     }
 }
 
+/// Probes the backends that the programs report. Returns only after an error.
 async fn detect(tables: &Arc<ServiceTables>) -> Result<()> {
     let mut reports = pin!(futures::stream::try_unfold(
         tables.datapath().suspects()?,
@@ -178,36 +180,79 @@ async fn detect(tables: &Arc<ServiceTables>) -> Result<()> {
         }
     ));
     let mut watches = FuturesUnordered::new();
-    let mut watched = HashMap::<String, Vec<Suspect>>::new();
-    // For backends that have returned: when, and after how many passes.
-    let mut returned = HashMap::<Suspect, (Instant, u32)>::new();
+    let mut probed = Probed::default();
     loop {
         tokio::select! {
             Some(suspects) = reports.next() => for suspect in suspects? {
-                if watches.len() >= PROBED_BACKENDS_MAX {
-                    break;
-                }
-                let own = watched.entry(suspect.service.namespace.clone()).or_default();
-                let share = if watches.len() < PROBED_BACKENDS_MAX / 2 { 1 } else { 32 };
-                if own.len() * share < NAMESPACE_PROBED_BACKENDS_MAX && !own.contains(&suspect) {
-                    own.push(suspect.clone());
-                    let relapse = returned.get(&suspect).filter(|(at, _)| at.elapsed() < RELAPSE_WITHIN);
-                    let passes = relapse.map_or(PASSES, |(_, passes)| passes.saturating_mul(2).min(PASSES_MAX));
-                    watches.push(async move { (watch(tables, &suspect, passes).await.then_some(passes), suspect) });
-                }
+                let Some(passes) = probed.admit(&suspect) else {
+                    continue;
+                };
+                watches.push(async move {
+                    let has_failed = watch(tables, &suspect, passes).await;
+                    (suspect, has_failed.then_some(passes))
+                });
             },
-            Some((passes, suspect)) = watches.next() => {
-                watched.entry(suspect.service.namespace.clone()).or_default().retain(|other| *other != suspect);
-                watched.retain(|_, own| !own.is_empty());
-                if let Some(passes) = passes {
-                    returned.retain(|_, (at, _)| at.elapsed() < RELAPSE_WITHIN);
-                    returned.extend((returned.len() < PROBED_BACKENDS_MAX).then(|| (suspect, (Instant::now(), passes))));
-                }
-            }
+            Some((suspect, passes)) = watches.next() => probed.finish(suspect, passes),
         }
     }
 }
 
+/// The backends that are being probed, and those that have recently returned.
+#[derive(Default)]
+struct Probed {
+    by_namespace: HashMap<String, Vec<Suspect>>,
+    len: usize,
+    /// When each backend returned, and after how many passes.
+    returned: HashMap<Suspect, (Instant, u32)>,
+}
+
+impl Probed {
+    /// Returns the number of probes that the backend must pass to return. `None` if it is being
+    /// probed already, or a limit is reached.
+    fn admit(&mut self, suspect: &Suspect) -> Option<u32> {
+        if self.len >= PROBED_BACKENDS_MAX {
+            return None;
+        }
+        // Shares shrink as the node fills up, so that a few namespaces cannot take all the room.
+        let limit = if self.len < PROBED_BACKENDS_MAX / 2 {
+            NAMESPACE_PROBED_BACKENDS_MAX
+        } else {
+            NAMESPACE_PROBED_BACKENDS_MAX / 32
+        };
+        let namespace = suspect.service.namespace.clone();
+        let own = self.by_namespace.entry(namespace).or_default();
+        if own.len() >= limit || own.contains(suspect) {
+            return None;
+        }
+        own.push(suspect.clone());
+        self.len += 1;
+
+        Some(match self.returned.get(suspect) {
+            Some((at, passes)) if at.elapsed() < RELAPSE_WITHIN => {
+                passes.saturating_mul(2).min(PASSES_MAX)
+            }
+            _ => PASSES,
+        })
+    }
+
+    /// Ends the probing of an admitted backend. `passes` is set if it had failed.
+    fn finish(&mut self, suspect: Suspect, passes: Option<u32>) {
+        if let Some(own) = self.by_namespace.get_mut(&suspect.service.namespace) {
+            own.retain(|other| *other != suspect);
+        }
+        self.by_namespace.retain(|_, own| !own.is_empty());
+        self.len -= 1;
+
+        let Some(passes) = passes else { return };
+        self.returned
+            .retain(|_, (at, _)| at.elapsed() < RELAPSE_WITHIN);
+        if self.returned.len() < PROBED_BACKENDS_MAX {
+            self.returned.insert(suspect, (Instant::now(), passes));
+        }
+    }
+}
+
+/// Finds the Service and backend of a report.
 /// `None` if the backend may not be ejected.
 fn name(tables: &ServiceTables, key: &BackendKey) -> Option<Suspect> {
     let port = tables
@@ -229,16 +274,16 @@ async fn watch(tables: &Arc<ServiceTables>, suspect: &Suspect, passes: u32) -> b
     let set_failure = |failure| {
         let Suspect { service, backend } = suspect.clone();
         blocking(tables, move |tables| {
-            tables.set_failure(&service, backend, failure)
+            tables.set_failure(&service, backend, failure);
         })
     };
     let service = suspect.service.to_string();
     let backend = suspect.backend.to_string();
     let began = Instant::now();
     let mut has_failed = false;
-    let mut left = 1_u32;
+    let mut probes_left = 1_u32;
     while let Some(failure) = diagnose(tables, suspect).await {
-        left = left.saturating_sub(1);
+        probes_left = probes_left.saturating_sub(1);
         if let Some(reason) = failure {
             if reason != Ejection::Refused && began.elapsed() > SILENT_EJECTION_MAX {
                 tracing::info!(
@@ -250,7 +295,7 @@ async fn watch(tables: &Arc<ServiceTables>, suspect: &Suspect, passes: u32) -> b
             }
             // Also if it has failed before, because it may have left the Service and returned.
             set_failure(failure).await;
-            left = passes;
+            probes_left = passes;
             if !std::mem::replace(&mut has_failed, true) {
                 FAILURES
                     .get_or_create(&vec![("reason", reason.name().to_owned())])
@@ -262,13 +307,13 @@ async fn watch(tables: &Arc<ServiceTables>, suspect: &Suspect, passes: u32) -> b
                     "backend failed a probe; avoiding it"
                 );
             }
-        } else if left == 0 && has_failed {
+        } else if probes_left == 0 && has_failed {
             tracing::info!(service, backend, "backend recovered");
             break;
         }
         // For a healthy backend, this is the pause before a report can cause another probe.
         sleep(PROBE_INTERVAL).await;
-        if left == 0 {
+        if probes_left == 0 {
             return false;
         }
     }
@@ -281,6 +326,8 @@ async fn diagnose(tables: &Arc<ServiceTables>, suspect: &Suspect) -> Option<Opti
     let suspect = suspect.clone();
     let backend = suspect.backend;
     let comparison = blocking(tables, move |tables| locate(tables, &suspect)).await?;
+
+    // An answer ends the join early, as an `Err`. Only silence needs the comparison.
     let own = async {
         match probe(backend).await {
             Probe::Accepted | Probe::Unknown => Err(None),
@@ -302,48 +349,54 @@ async fn diagnose(tables: &Arc<ServiceTables>, suspect: &Suspect) -> Option<Opti
 fn locate(tables: &ServiceTables, suspect: &Suspect) -> Option<Comparison> {
     let spec = tables.ejecting(&suspect.service, suspect.backend)?;
     let kernel = tables.datapath().inspect();
-    let node = |end: SocketAddr| spec.tiers.as_ref()?.node_of(end);
+    let node = |endpoint: SocketAddr| spec.tiers.as_ref()?.node_of(endpoint);
     // Beside another pod network, the kernel's tables have no other nodes.
-    let listed = |end| {
-        node(end)
+    let listed = |endpoint| {
+        node(endpoint)
             .and_then(|node| tables.census.borrow().address(node))
             .map(Location::Node)
     };
-    let locate = |end: SocketAddr| match kernel.locate(end.ip()) {
-        Ok(Location::Unknown) | Err(_) => listed(end).unwrap_or(Location::Unknown),
+    let locate = |endpoint: SocketAddr| match kernel.locate(endpoint.ip()) {
+        Ok(Location::Unknown) | Err(_) => listed(endpoint).unwrap_or(Location::Unknown),
         Ok(known) => known,
     };
+
     let own = locate(suspect.backend);
-    let mut same = Cow::Borrowed(spec.healthy());
+    let mut candidates = Cow::Borrowed(spec.healthy());
     let mut others = Vec::new();
+    // Backups belong to another Service, which may have other policies, so they are only witnesses.
     if spec.options.has_backup {
         let is_backup = spec
             .backends
             .iter()
-            .any(|one| one.is_backup() && one.end() == suspect.backend);
+            .any(|backend| backend.is_backup() && backend.end() == suspect.backend);
         others.extend(
-            same.to_mut()
-                .extract_if(.., |one| one.is_backup() != is_backup)
-                .map(|one| one.end()),
+            candidates
+                .to_mut()
+                .extract_if(.., |backend| backend.is_backup() != is_backup)
+                .map(|backend| backend.end()),
         );
     }
     let witnesses = others
         .sample(&mut rand::rng(), PEER_SAMPLE)
-        .map(|end| (*end, locate(*end)));
+        .map(|endpoint| (*endpoint, locate(*endpoint)));
     let witnesses = witnesses
         .filter(|(_, at)| *at != own || own == Location::Unknown)
         .take(PEERS)
         .collect();
-    let sample = same.sample(&mut rand::rng(), PEER_SAMPLE).map(Backend::end);
+
+    let sample = candidates
+        .sample(&mut rand::rng(), PEER_SAMPLE)
+        .map(Backend::end);
     let sample = sample
-        .filter(|end| *end != suspect.backend)
-        .map(|end| (end, locate(end)));
-    let (mut peers, beside): (Vec<_>, Vec<_>) =
+        .filter(|endpoint| *endpoint != suspect.backend)
+        .map(|endpoint| (endpoint, locate(endpoint)));
+    let (mut peers, same_node): (Vec<_>, Vec<_>) =
         sample.partition(|(_, location)| *location != own || own == Location::Unknown);
     // Remote backends tell more.
     peers.sort_by_cached_key(|(_, location)| (*location == Location::Local, rand::random::<u8>()));
     peers.truncate(PEERS);
-    peers.extend(beside.first());
+    peers.extend(same_node.first());
     let is_external = own == Location::Unknown && node(suspect.backend) == Some(NodeId::NONE);
     Some(Comparison {
         own,
@@ -354,14 +407,13 @@ fn locate(tables: &ServiceTables, suspect: &Suspect) -> Option<Comparison> {
 }
 
 /// Probes a backend's node, other backends and their nodes.
-async fn compare(
-    Comparison {
+async fn compare(comparison: Comparison) -> Evidence {
+    let Comparison {
         own,
         is_external,
         peers,
         witnesses,
-    }: Comparison,
-) -> Evidence {
+    } = comparison;
     let node_of = |location: Location| match location {
         Location::Node(address) => Some(SocketAddr::new(address, NODE_PORT)),
         Location::Local | Location::Unknown => None,
@@ -372,15 +424,16 @@ async fn compare(
         .into_iter()
         .filter(|(_, location)| !is_local(*location));
     let remote: Vec<_> = remote
-        .map(|(end, location)| node_of(location).unwrap_or(end))
+        .map(|(endpoint, location)| node_of(location).unwrap_or(endpoint))
         .collect();
+
     let (is_node_silent, has_remote_peer, has_remote_node, has_remote_witness) = tokio::join!(
         OptionFuture::from(node_of(own).map(probe)).map(|probe| probe == Some(Probe::Silent)),
         any_answers(
             peers
                 .iter()
                 .filter(|(_, location)| !is_local(*location))
-                .map(|(end, _)| *end)
+                .map(|(endpoint, _)| *endpoint)
                 .collect::<Vec<_>>()
         ),
         any_answers(
@@ -401,6 +454,7 @@ async fn compare(
     }
 }
 
+/// A refusal counts as an answer, because it shows that the host is reachable.
 async fn any_answers(ends: impl IntoIterator<Item = SocketAddr>) -> bool {
     let probes: FuturesUnordered<_> = ends.into_iter().map(probe).collect();
     probes
@@ -409,8 +463,8 @@ async fn any_answers(ends: impl IntoIterator<Item = SocketAddr>) -> bool {
 }
 
 /// Opens a connection and closes it.
-async fn probe(end: SocketAddr) -> Probe {
-    match timeout(PROBE_TIMEOUT, TcpStream::connect(end))
+async fn probe(endpoint: SocketAddr) -> Probe {
+    match timeout(PROBE_TIMEOUT, TcpStream::connect(endpoint))
         .await
         .map(|result| result.map_err(|error| error.kind()))
     {
@@ -515,5 +569,27 @@ mod tests {
         ] {
             assert_eq!(evidence.failure(), failure, "{evidence:?}");
         }
+    }
+
+    #[test]
+    fn shares_shrink_and_a_relapse_doubles_the_passes() {
+        let suspect = |namespace: &str, port: usize| Suspect {
+            service: ObjectName::new(namespace, "web"),
+            backend: ([10, 0, 0, 1], port as u16).into(),
+        };
+        let mut probed = Probed::default();
+        let admitted = ["a", "b", "c"].map(|namespace| {
+            let ports = 0..PROBED_BACKENDS_MAX;
+            ports
+                .filter_map(|port| probed.admit(&suspect(namespace, port)))
+                .count()
+        });
+        assert_eq!(admitted, [256, 256, 8]);
+
+        assert_eq!(probed.admit(&suspect("c", 0)), None);
+        probed.finish(suspect("c", 0), Some(PASSES));
+        assert_eq!(probed.admit(&suspect("c", 0)), Some(2 * PASSES));
+        probed.finish(suspect("c", 1), None);
+        assert_eq!(probed.admit(&suspect("c", 1)), Some(PASSES));
     }
 }

@@ -21,17 +21,17 @@ pub const PROXY_CONDITION: &str = "SkepNetwork";
 /// The state of the Node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeState {
-    /// The zone.
+    /// The value of its zone label.
     pub(crate) zone: Option<String>,
     /// The addresses in its status.
     pub(crate) addresses: Vec<std::net::IpAddr>,
     /// Whether load balancers should send new connections to it.
     pub(crate) eligible: bool,
-    /// Whether it has the administrator's label.
+    /// Whether it has [`SWITCH_LABEL`].
     pub(crate) is_switched: bool,
-    /// Whether it has the daemon's label.
+    /// Whether it has [`SERVING_LABEL`].
     pub(crate) is_serving: bool,
-    /// The message of the daemon's condition.
+    /// The message of its [`PROXY_CONDITION`].
     pub(crate) message: Option<String>,
 }
 
@@ -52,11 +52,11 @@ pub(crate) fn watch(
     let task = async move {
         let mut node = std::pin::pin!(watch_object(nodes, &name).default_backoff());
         loop {
-            let seen = tokio::select! {
+            let event = tokio::select! {
                 () = stop.cancelled() => return,
-                seen = node.next() => seen,
+                event = node.next() => event,
             };
-            let now = match seen {
+            let now = match event {
                 None => return,
                 Some(Err(error)) => {
                     tracing::warn!(

@@ -87,7 +87,10 @@ pub(crate) async fn run(
             .into_iter()
             .map(|input| (input.events, input.mark))
             .unzip();
+        // Acknowledging the last revision covers all earlier ones.
         unwritten = marks.pop().or(unwritten);
+
+        // The watches take turns with the namespaces whose pods are being attached.
         let turn = policy_tables.turns.acquire("").await;
         let is_waiting = inputs.is_waiting();
         policy_tables.handle(
@@ -100,11 +103,12 @@ pub(crate) async fn run(
         } else {
             policy_tables.write()
         };
-        policy_tables
-            .take_problems()
-            .into_iter()
-            .for_each(|problem| quarantine.reporter.problem(problem));
+        for problem in policy_tables.take_problems() {
+            quarantine.reporter.problem(problem);
+        }
         drop(turn);
+
+        // A revision is acknowledged only once it is in the kernel.
         if written.is_ok() && !is_waiting && !discarded.is_cancelled() {
             unwritten.take().into_iter().for_each(Mark::done);
         }

@@ -111,6 +111,7 @@ impl ProxyHealth {
                 Some(listener) => Ok(listener),
                 None => listen(address).await,
             };
+            // A port in use is expected while kube-proxy runs, so the error is not logged.
             if let Ok(listener) = listener {
                 let connections = CancellationToken::new();
                 let _close = connections.clone().drop_guard();
@@ -263,14 +264,15 @@ fn router(state: Arc<ProxyHealth>) -> Router {
 }
 
 async fn metrics() -> Response {
-    let made = tokio::task::spawn_blocking(|| Component::Node.metrics()).await;
-    made.map_or_else(
+    let rendered = tokio::task::spawn_blocking(|| Component::Node.metrics()).await;
+    rendered.map_or_else(
         |_| StatusCode::INTERNAL_SERVER_ERROR.into_response(),
         |text| ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response(),
     )
 }
 
 async fn healthz(State(state): State<Arc<ProxyHealth>>) -> Response {
+    // Unlike /livez, this fails on a node that is being removed, so that load balancers drain it.
     let wanted = !state.leaving.load(Ordering::Relaxed) && *state.written.borrow();
     answer(&state, wanted)
 }
@@ -297,6 +299,7 @@ fn answer(state: &ProxyHealth, wanted: bool) -> Response {
         (header::CONTENT_TYPE, "application/json"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
+
     let updated = *state.updated.lock();
     let text = |time: Option<Timestamp>| time.map(|time| time.to_string()).unwrap_or_default();
     let updated = text(updated);

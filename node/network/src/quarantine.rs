@@ -75,13 +75,13 @@ impl Quarantine {
         harmless: fn(&K) -> Option<K>,
     ) -> Option<Event<Arc<K>>> {
         let mut versions = self.versions.lock();
-        let has =
+        let is_quarantined =
             |object: &K| versions.get(&object.meta().uid) == Some(&object.meta().resource_version);
         match event {
-            Event::InitApply(object) if has(&object) => {
+            Event::InitApply(object) if is_quarantined(&object) => {
                 harmless(&object).map(Arc::new).map(Event::InitApply)
             }
-            Event::Apply(object) if has(&object) => {
+            Event::Apply(object) if is_quarantined(&object) => {
                 harmless(&object).map(Arc::new).map(Event::Apply)
             }
             Event::Delete(object) => {
@@ -111,6 +111,7 @@ impl<K: Resource<DynamicType = ()>> Drop for Suspect<'_, K> {
             .versions
             .lock()
             .insert(own.uid(), own.resource_version());
+
         let kind = K::kind(&()).into_owned();
         let object = ObjectName::new(own.namespace().unwrap_or_default(), own.name_any());
         tracing::error!(kind, %object, "panicked on this object; ignoring it until it changes");

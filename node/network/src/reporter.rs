@@ -23,11 +23,11 @@ use tokio_util::sync::CancellationToken;
 /// The first Ready nodes by name report cluster-wide problems. One may be down and still be Ready.
 const REPORTERS: usize = 3;
 /// Maximum number of queued and of remembered notices. Further ones are only logged.
-const NOTICES: usize = 1_024;
+const NOTICES_MAX: usize = 1_024;
 /// Maximum number of queued notices about one namespace.
-const NAMESPACE_NOTICES: usize = 64;
+const NAMESPACE_NOTICES_MAX: usize = 64;
 /// Minimum interval between repeats of a notice.
-const QUIET: Duration = Duration::from_secs(600);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Logs problems, and passes them on without blocking.
@@ -103,12 +103,13 @@ impl Reporter {
     }
 
     pub(crate) fn send(&self, notice: Notice) {
+        // This mode writes no Events.
         let Some(queue) = self.0.upgrade() else {
             return;
         };
         let mut notices = queue.notices.lock();
         let namespace = notice.object.namespace.clone();
-        if notices.len() < NOTICES && notices.len_of(&namespace) < NAMESPACE_NOTICES {
+        if notices.len() < NOTICES_MAX && notices.len_of(&namespace) < NAMESPACE_NOTICES_MAX {
             notices.push(&namespace, notice);
             queue.added.notify_one();
         }
@@ -154,16 +155,21 @@ impl Notices {
                 }
                 notice = self.0.next(), if rank.is_listed => notice,
             };
-            if sent.len() == NOTICES || since.elapsed() > QUIET {
-                (sent, since) = (HashSet::new(), Instant::now());
+
+            // Forgetting all notices at once bounds the memory, and lets lasting problems be
+            // reported again.
+            if sent.len() == NOTICES_MAX || since.elapsed() > REPEAT_INTERVAL {
+                sent = HashSet::new();
+                since = Instant::now();
             }
             if !(notice.is_local || rank.reports()) || !sent.insert(notice.clone()) {
                 continue;
             }
             match tokio::time::timeout(LOOKUP_TIMEOUT, reference(&client, &notice)).await {
                 Ok(Some(object)) => {
-                    recorder.event(EventType::Warning, object, notice.reason, notice.message)
+                    recorder.event(EventType::Warning, object, notice.reason, notice.message);
                 }
+                // No Event was written, so the next notice may try again.
                 _ => drop(sent.remove(&notice)),
             }
         }
@@ -280,7 +286,7 @@ mod tests {
     #[test]
     fn one_namespace_cannot_fill_the_queue() {
         let (reporter, notices) = Reporter::new();
-        for namespace in std::iter::repeat_n("busy", NOTICES).chain(["other"]) {
+        for namespace in std::iter::repeat_n("busy", NOTICES_MAX).chain(["other"]) {
             let object = ObjectName::new(namespace, "web");
             let cause = Cause::Limit(String::new());
             reporter.problem(Problem {
@@ -293,7 +299,7 @@ mod tests {
         let queued: Vec<_> = std::iter::from_fn(|| notices.take()).collect();
         assert_eq!(
             (queued.len(), queued[1].object.namespace.as_str()),
-            (NAMESPACE_NOTICES + 1, "other")
+            (NAMESPACE_NOTICES_MAX + 1, "other")
         );
     }
 }

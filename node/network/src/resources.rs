@@ -43,6 +43,7 @@ impl<K> Object<K> {
 
     /// Whether the object selects a node with these labels.
     pub(crate) fn selects(&self, labels: &BTreeMap<String, String>) -> bool {
+        // No selector selects all nodes, and an invalid one none.
         Selector::try_from(self.spec.node_selector.clone().unwrap_or_default())
             .is_ok_and(|selector| selector.matches(labels))
     }
@@ -88,6 +89,7 @@ impl<K: Kind> Objects<K> {
     /// Waits for the next event. Cancel safe.
     pub(crate) async fn changed(&mut self) {
         let Some(event) = self.events.next().await else {
+            // Returning would make the caller spin on a watch that has ended.
             return std::future::pending().await;
         };
         match self.listing.update(event) {

@@ -31,6 +31,7 @@ const IDLE_TICKS: u32 = 30;
 /// A device cannot be created.
 pub(crate) async fn ensure_tunnel_devices(options: &Options) -> Result<Option<WireGuard>> {
     let interface = options.interfaces.first().filter(|_| options.has_tunnel());
+    // The devices of an earlier daemon with other flags are removed.
     let wireguard = match interface.filter(|_| options.is_encrypted()) {
         Some(interface) => Some(
             WireGuard::open(None, interface, options.wireguard_overhead())
@@ -146,6 +147,7 @@ impl Routing {
                 .into_iter()
                 .chain(ticks),
         );
+
         let mut unwritten = None;
         let mut changed = false;
         let mut quiet_ticks = 0_u32;
@@ -156,7 +158,8 @@ impl Routing {
                 match item {
                     Input::Item(Item::Node(event)) => {
                         if self.handle(event) {
-                            (changed, quiet_ticks) = (true, 0);
+                            changed = true;
+                            quiet_ticks = 0;
                         }
                     }
                     Input::Item(Item::End(mark)) => unwritten = Some(mark),
@@ -168,14 +171,17 @@ impl Routing {
                     _ => changed = true,
                 }
             }
+
+            // A partial list would remove an earlier daemon's routes.
             if !self.listing.is_complete() {
                 continue;
             }
-            match if changed {
+            let written = if changed {
                 self.write().await
             } else {
                 Ok(true)
-            } {
+            };
+            match written {
                 Ok(true) => {}
                 // A route that the kernel refuses must not hold up the rollouts of the cluster.
                 Ok(false) => inputs.retry_later(),
@@ -207,7 +213,7 @@ impl Routing {
         changed
     }
 
-    /// `false` if the kernel refused a route, or the API server the node's keys.
+    /// Returns `false` if the kernel refused a route, or if the node's keys were not published.
     async fn write(&mut self) -> Result<bool> {
         let options = &self.options;
         let own = self.nodes.get(&self.options.name);
@@ -238,6 +244,7 @@ impl Routing {
                     .collect::<Vec<_>>(),
             );
         }
+
         for problem in spec
             .problems
             .iter()
@@ -246,6 +253,7 @@ impl Routing {
             tracing::warn!(problem, "no route to a node");
         }
         self.problems = spec.problems;
+
         // The programs come first. From then on they keep packets to a node's pods inside the
         // cluster.
         let datapath = Arc::clone(&self.datapath);
@@ -263,13 +271,14 @@ impl Routing {
                 "failed to add a route to a node's pods"
             );
         }
+        // Logged only when the number changes.
         if std::mem::replace(&mut self.indirect, applied.indirect.len()) != self.indirect
             && let Some(first) = applied.indirect.first()
         {
             tracing::info!(
                 prefixes = self.indirect,
                 first = %first.prefix,
-                "some nodes are not neighbours; routers must know their pod CIDRs, by BGP or \
+                "some nodes are not neighbors; routers must know their pod CIDRs, by BGP or \
                  static routes"
             );
         }
@@ -281,6 +290,7 @@ impl Routing {
                 "routing written"
             );
         }
+
         let published = self.encryptor.publish(own).await;
         if let Err(error) = &published {
             tracing::warn!(

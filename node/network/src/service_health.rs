@@ -55,9 +55,11 @@ impl HealthPorts {
             served.local.store(check.local, Ordering::Relaxed);
             return;
         }
+
+        // The port is new, or has changed.
         self.served.remove(service);
-        let first = (!self.health.yields_ports()).then(|| listen(check.port));
-        if let Some(Err(error)) = &first {
+        let listener = (!self.health.yields_ports()).then(|| listen(check.port));
+        if let Some(Err(error)) = &listener {
             tracing::error!(
                 %service,
                 port = check.port,
@@ -65,6 +67,7 @@ impl HealthPorts {
                 "failed to open the health check node port; retrying"
             );
         }
+
         let local = Arc::new(AtomicUsize::new(check.local));
         let stop = CancellationToken::new();
         let router = router(service.clone(), Arc::clone(&local));
@@ -75,7 +78,7 @@ impl HealthPorts {
             health
                 .hold_port(
                     address,
-                    first.and_then(Result::ok),
+                    listener.and_then(Result::ok),
                     router,
                     &AtomicBool::default(),
                 )

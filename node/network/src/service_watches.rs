@@ -20,7 +20,7 @@ use crate::own_node::{self, NodeState};
 use crate::services::ServiceLoop;
 
 /// Excludes headless Services and those of another proxy.
-const OURS: &str = "!service.kubernetes.io/service-proxy-name,!service.kubernetes.io/headless";
+const SELECTOR: &str = "!service.kubernetes.io/service-proxy-name,!service.kubernetes.io/headless";
 
 /// Serves Services for the node's zone until `stop`.
 pub(crate) async fn run(
@@ -29,9 +29,14 @@ pub(crate) async fn run(
     writer: ServiceLoop,
     stop: CancellationToken,
 ) {
-    let (watching, mut seen) = own_node::watch(&client, &name, stop.clone());
+    let (watching, mut node_state) = own_node::watch(&client, &name, stop.clone());
     let writing = async {
-        let Ok(Some(own)) = seen.wait_for(Option::is_some).await.map(|own| own.clone()) else {
+        // The zone decides which backends are used, so nothing is written before it is known.
+        let Ok(Some(own)) = node_state
+            .wait_for(Option::is_some)
+            .await
+            .map(|own| own.clone())
+        else {
             return;
         };
         writer.health.set_eligible(own.eligible);
@@ -41,18 +46,20 @@ pub(crate) async fn run(
             addresses: own.addresses,
             ..NodeIdentity::default()
         };
+
         let reported = Arc::clone(&writer.health);
-        let zones = WatchStream::new(seen)
+        let zones = WatchStream::new(node_state)
             .filter_map(ready)
             .map(move |own: NodeState| {
                 reported.set_eligible(own.eligible);
                 own.zone
             });
-        let ours = || Config::default().labels(OURS);
-        let (services, nodes) = with_nodes(watch(&client, ours()), client.clone());
+
+        let selected = || Config::default().labels(SELECTOR);
+        let (services, nodes) = with_nodes(watch(&client, selected()), client.clone());
         let items = select(
             services.map(Item::Service),
-            watch(&client, ours()).map(Item::Slice),
+            watch(&client, selected()).map(Item::Slice),
         );
         let inputs = writer.follow(items.boxed(), host_ports::none(), zones.boxed(), nodes);
         on_own_thread(writer.run(inputs, identity, stop)).await;

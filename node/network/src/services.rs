@@ -94,6 +94,7 @@ impl ServiceLoop {
             _ => ready(None),
         };
         let tables = Arc::clone(&self.tables);
+        // Outlier detection reads the census from the tables.
         let census =
             census::follow(nodes).inspect(move |it| _ = tables.census.send_replace(Arc::clone(it)));
         let census = census.map(Input::Census).boxed();
@@ -124,8 +125,10 @@ impl ServiceLoop {
         let mut balancers = LoadBalancers::new(balancers);
         let mut ports = HealthPorts::new(Arc::clone(&health));
         let mut due = None;
+
         while let Some(batch) = inputs.next_until(due.take(), &stop).await {
             let arrived = Instant::now();
+            // An object is quarantined if the model panics while its guard is alive.
             tracker.handle_all(batch, |input| match input {
                 Input::Service(event) => {
                     let suspect = quarantine.suspect_of(event);
@@ -135,22 +138,26 @@ impl ServiceLoop {
                 Input::Slice(event) => (None, quarantine.suspect_of(event)),
                 _ => (None, None),
             });
-            if !inputs.is_waiting()
-                && let Err(error) =
-                    write_round(&mut tracker, &tables, &timing, arrived).map(|next| due = next)
-            {
-                tracing::error!(
-                    error = format!("{error:#}"),
-                    "failed to write services; retrying with a full sync"
-                );
-                tracker.resync();
-                inputs.retry_later();
-                health.sync_failed();
+
+            if !inputs.is_waiting() {
+                match write_round(&mut tracker, &tables, &timing, arrived) {
+                    Ok(next_round) => due = next_round,
+                    // The write may have stopped halfway, so only a full one is safe.
+                    Err(error) => {
+                        tracing::error!(
+                            error = format!("{error:#}"),
+                            "failed to write services; retrying with a full sync"
+                        );
+                        tracker.resync();
+                        inputs.retry_later();
+                        health.sync_failed();
+                    }
+                }
             }
-            tracker
-                .problems()
-                .into_iter()
-                .for_each(|problem| quarantine.reporter.problem(problem));
+            for problem in tracker.problems() {
+                quarantine.reporter.problem(problem);
+            }
+
             // Load balancers must not be sent here before the tables hold the endpoints.
             if !inputs.is_waiting() {
                 for (service, check) in tracker.health() {
@@ -185,6 +192,7 @@ fn write_round(
             .finish(turn, entries, began.elapsed(), Instant::now());
         written?;
         if round.elapsed() >= ROUND {
+            // That time has passed, so the next round starts once new events are read.
             return Ok(Some(round));
         }
     }
@@ -207,6 +215,7 @@ fn write(
         TableUpdate::Full { specs, .. } => specs.len(),
         TableUpdate::Changes { changes, .. } => changes.len(),
     };
+
     let operations = tables.apply(&update)?;
     SYNC.observe(arrived.elapsed().as_secs_f64());
     for delay in tracker.programming_delays() {

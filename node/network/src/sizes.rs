@@ -24,8 +24,10 @@ pub(crate) async fn map_sizes(client: &Client, pin_dir: &Path) -> Sizes {
     if pin_dir.exists() {
         return Sizes::default();
     }
+
     let services = Api::<Lenient<Service>>::all(client.clone());
     let slices = Api::<Lenient<Slice>>::all(client.clone());
+    // Only the first page is read. Its metadata says how many objects follow.
     let first = ListParams::default().limit(SAMPLE);
     let both = futures::future::try_join(services.list(&first), slices.list(&first));
     let Ok(Ok((services, slices))) = tokio::time::timeout(TIMEOUT, both).await else {

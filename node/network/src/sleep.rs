@@ -1,30 +1,26 @@
-//! Keeps the packets for sleeping Services, asks the server to wake these, and sends the packets
-//! again when there is a backend (ADR 353).
+//! Holds the packets for sleeping Services, asks the server to wake those Services, and resends the
+//! packets when there is a backend (ADR 353).
 
-mod activity;
 mod queue;
 
 use std::collections::hash_map::{Entry, HashMap};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use parking_lot::Mutex;
 use skep_bpf::{Datapath, Sender, WaitEvent, WaitingPacket};
 use skep_netmodel::ObjectName;
 use skep_netstream::v1::{Kind, WakeRequest};
 use skep_netstream::{Client, Replica, Sink as _, WAKES_MAX};
 use skep_telemetry::{Buckets, Component, Counter, Family, Gauge, Histogram, Labels};
-use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::activity::observe_activity;
 use self::queue::{Call, Outcome, Port, Queue};
 use crate::services::ServiceTables;
+use crate::sleepers::ensure_wait_device;
 
 /// The interval at which timeouts and repeated calls are checked while packets wait.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -56,25 +52,6 @@ static DURATION: LazyLock<Histogram> = LazyLock::new(|| {
         .histogram("skep_service_wait_duration_seconds", help, &buckets)
 });
 
-/// The state that the service tables share with this module.
-#[derive(Default)]
-pub(crate) struct Sleepers {
-    /// Whether a Service that scales to zero has been seen.
-    is_used: AtomicBool,
-    /// Notified after such a Service was written.
-    pub(crate) written: Notify,
-    scans: Mutex<activity::Scans>,
-}
-
-impl Sleepers {
-    /// Prepares the host, before the first such Service is written.
-    pub(crate) fn prepare(&self, datapath: &Datapath) {
-        if !self.is_used.swap(true, Relaxed) {
-            ensure_device(datapath);
-        }
-    }
-}
-
 /// Serves waiting packets until `stop`. Blocks.
 pub(crate) async fn run(
     tables: Arc<ServiceTables>,
@@ -95,37 +72,43 @@ pub(crate) async fn run(
 }
 
 async fn serve(tables: &ServiceTables, server: Option<&Client>, replica: &Replica) -> Result<()> {
-    // What came while no daemon ran stays in the buffer until the Services are known.
-    if !tables.sleepers.is_used.load(Relaxed) {
+    // Packets that arrived while no daemon ran stay in the buffer until the Services are known.
+    if !tables.sleepers.is_used() {
         // `skep clean` and older daemons leave the device without its program.
         tables.datapath().repair_wait_device()?;
         tables.sleepers.written.notified().await;
     }
-    let mut packets = tables.datapath().waiting_packets()?;
-    let last_used = tables.datapath().inspect().last_used()?;
+
+    let datapath = tables.datapath();
+    let mut packets = datapath.waiting_packets()?;
+    let last_used = datapath.inspect().last_used()?;
     let mut queue = Queue::default();
     let mut calls = FuturesUnordered::new();
-    let [mut check, mut repair] = [CHECK_INTERVAL, REPAIR_INTERVAL].map(interval);
+    let mut repair = interval(REPAIR_INTERVAL);
+    let mut check = interval(CHECK_INTERVAL);
     check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             batch = packets.next() => {
                 if admit(tables, &mut queue, batch?)? {
-                    release(tables.datapath(), &mut queue, replica).await?;
+                    release(datapath, &mut queue, replica).await?;
                 }
             }
-            () = tables.sleepers.written.notified() => release(tables.datapath(), &mut queue, replica).await?,
-            _ = check.tick(), if !queue.is_idle() => release(tables.datapath(), &mut queue, replica).await?,
-            _ = repair.tick() => ensure_device(tables.datapath()),
+            () = tables.sleepers.written.notified() => release(datapath, &mut queue, replica).await?,
+            _ = check.tick(), if !queue.is_idle() => release(datapath, &mut queue, replica).await?,
+            _ = repair.tick() => ensure_wait_device(datapath),
             Some((call, is_allowed)) = calls.next() => {
                 let denied = queue.finish_call(&call, is_allowed, Instant::now());
                 count(Outcome::Denied, denied.len());
-                report(tables.datapath(), &Vec::from_iter(denied.into_iter().map(|it| (it.packet, WaitEvent::Denied))));
+                let events = denied.into_iter().map(|waiter| (waiter.packet, WaitEvent::Denied));
+                report(datapath, &Vec::from_iter(events));
+                // Only a connection that policy allows counts as use of the Service (ADR 358).
                 if is_allowed == Some(true) {
                     last_used.touch(call.id);
                 }
             }
         }
+
         while calls.len() < WAKES_MAX
             && let Some(call) = queue.next_call(Instant::now())
         {
@@ -148,6 +131,7 @@ fn admit(tables: &ServiceTables, queue: &mut Queue, batch: Vec<WaitingPacket>) -
             .or_insert_with(|| find_port(tables, packet.service))
         {
             Some(port) => {
+                // The flow history needs no payload.
                 let header = WaitingPacket {
                     frame: Vec::new(),
                     ..packet
@@ -159,6 +143,7 @@ fn admit(tables: &ServiceTables, queue: &mut Queue, batch: Vec<WaitingPacket>) -
                     Ok(()) => WaitEvent::Kept,
                     Err(Outcome::Denied) => WaitEvent::Denied,
                     Err(Outcome::Full) => WaitEvent::Full,
+                    // The packet was overdue when it was read.
                     Err(_) => continue,
                 };
                 events.push((header, event));
@@ -177,6 +162,7 @@ fn report(datapath: &Datapath, events: &[(WaitingPacket, WaitEvent)]) {
     }
 }
 
+/// Finds the port that has a service ID, through its name in the kernel: `NAMESPACE/NAME[:PORT]`.
 fn find_port(tables: &ServiceTables, id: u32) -> Option<Arc<Port>> {
     let text = tables.datapath().inspect().service_name(id).ok()??;
     let (service, name) = text.split_once(':').unwrap_or((&text, ""));
@@ -196,17 +182,19 @@ fn find_port(tables: &ServiceTables, id: u32) -> Option<Arc<Port>> {
     }))
 }
 
-/// Sends the packets whose Service has woken, and has those refused that are overdue.
+/// Resends the packets whose Service has woken. Overdue packets are resent a last time, so that the
+/// datapath refuses them.
 async fn release(datapath: &Datapath, queue: &mut Queue, replica: &Replica) -> Result<()> {
     let kernel = datapath.inspect();
-    let mut known = HashMap::new();
+    let mut still_waits = HashMap::new();
     let now = Instant::now();
+    // One lookup for each frontend, however many packets wait for it.
     for packet in queue.packets() {
-        if let Entry::Vacant(entry) = known.entry(packet.frontend) {
+        if let Entry::Vacant(entry) = still_waits.entry(packet.frontend) {
             entry.insert(kernel.still_waits(packet)?);
         }
     }
-    let woken = queue.take(|waiter| known.get(&waiter.packet.frontend) == Some(&false));
+    let woken = queue.take(|waiter| still_waits.get(&waiter.packet.frontend) == Some(&false));
     // Until the new pod's identity is in the kernel, an egress policy would drop the packets.
     let (revision, _) = replica.position();
     while !woken.is_empty()
@@ -215,24 +203,20 @@ async fn release(datapath: &Datapath, queue: &mut Queue, replica: &Replica) -> R
     {
         sleep(POLICY_INTERVAL).await;
     }
+
     for waiter in woken {
         DURATION.observe(waiter.waited(Instant::now()).as_secs_f64());
         resend(datapath, waiter.packet, false, Outcome::Released);
     }
-    queue
-        .expire(now)
-        .into_iter()
-        .for_each(|waiter| resend(datapath, waiter.packet, true, Outcome::TimedOut));
+    for waiter in queue.expire(now) {
+        resend(datapath, waiter.packet, true, Outcome::TimedOut);
+    }
     Ok(())
 }
 
 fn resend(datapath: &Datapath, packet: WaitingPacket, is_last: bool, outcome: Outcome) {
-    count(
-        datapath
-            .resend(packet, is_last)
-            .map_or(Outcome::Lost, |()| outcome),
-        1,
-    );
+    let sent = datapath.resend(packet, is_last);
+    count(sent.map_or(Outcome::Lost, |()| outcome), 1);
 }
 
 /// Returns whether the policies allow the call; `None` if the server did not answer.
@@ -243,6 +227,7 @@ async fn wake(server: Option<&Client>, call: Call) -> (Call, Option<bool>) {
         protocol,
         ..
     } = &*call.port;
+    // The server evaluates a node's own connection differently from a pod's (ADR 358).
     let request = WakeRequest {
         namespace: service.namespace.clone(),
         name: service.name.clone(),
@@ -260,6 +245,8 @@ async fn wake(server: Option<&Client>, call: Call) -> (Call, Option<bool>) {
         port: call.range_port.into(),
         protocol: protocol.to_string(),
     };
+
+    // Without the network stream, there is no server to ask.
     let Some(server) = server else {
         return (call, None);
     };
@@ -271,16 +258,6 @@ async fn wake(server: Option<&Client>, call: Call) -> (Call, Option<bool>) {
         sleep(DENIAL_PAUSE).await;
     }
     (call, is_allowed)
-}
-
-fn ensure_device(datapath: &Datapath) {
-    if let Err(error) = datapath.ensure_wait_device() {
-        let error = &error as &dyn std::error::Error;
-        tracing::error!(
-            error,
-            "failed to set up the wait device; the host cannot connect to sleeping Services"
-        );
-    }
 }
 
 fn count(outcome: Outcome, packets: usize) {

@@ -56,6 +56,7 @@ impl Socket {
         })?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o600))
             .with_context(|| format!("set the permissions of {}", path.display()))?;
+
         let shutdown = CancellationToken::new();
         let server = Server::builder()
             .add_optional_service(network.map(CniService::new))
@@ -78,6 +79,7 @@ impl Socket {
             .await
             .is_err()
         {
+            // A stream such as `skep net flows` never ends by itself.
             self.server.abort();
         }
         if let Err(error) = remove(&self.path) {

@@ -48,25 +48,26 @@ impl PodNamespaces {
 pub(crate) async fn run(
     datapath: Arc<Datapath>,
     pods: PodNamespaces,
-    gone: Arc<Notify>,
+    changed: Arc<Notify>,
     stop: CancellationToken,
 ) {
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = gone.notified() => {}
+            () = changed.notified() => {}
         }
         let udp_changed = datapath.take_udp_changed();
         let backends = datapath.take_removed_backends();
         if !udp_changed && backends.is_empty() {
             continue;
         }
+
         let pods = pods.list();
         let datapath = Arc::clone(&datapath);
         // Runs on a new thread that then ends, because it does not return to the node's network
         // namespace.
-        let (answer, answered) = tokio::sync::oneshot::channel();
-        let work = move || drop(answer.send(sweep(&datapath, pods, &backends)));
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let work = move || drop(sender.send(sweep(&datapath, pods, &backends)));
         if let Err(error) = std::thread::Builder::new()
             .name("stale-sockets".to_owned())
             .spawn(work)
@@ -74,7 +75,7 @@ pub(crate) async fn run(
             tracing::warn!(%error, "failed to handle sockets to removed backends");
             continue;
         }
-        match answered.await {
+        match receiver.await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::warn!(
@@ -83,7 +84,7 @@ pub(crate) async fn run(
                 );
             }
             Err(_) => {
-                tracing::warn!("the thread that handles sockets to removed backends panicked")
+                tracing::warn!("the thread that handles sockets to removed backends panicked");
             }
         }
     }
@@ -91,11 +92,12 @@ pub(crate) async fn run(
 
 /// Handles the flows first, then the sockets in the thread's own network namespace and in those of
 /// the pods. Skips namespaces that no longer exist.
-fn sweep(datapath: &Datapath, pods: Vec<PathBuf>, gone: &HashSet<RemovedBackend>) -> Result<()> {
+fn sweep(datapath: &Datapath, pods: Vec<PathBuf>, removed: &HashSet<RemovedBackend>) -> Result<()> {
     let kernel = datapath.inspect();
-    let mut reset = kernel.end_stale_flows(gone)? + kernel.destroy_stale_sockets(gone)?;
-    let mut stale = kernel.stale_udp_sockets(gone)?;
+    let mut reset = kernel.end_stale_flows(removed)? + kernel.destroy_stale_sockets(removed)?;
+    let mut stale = kernel.stale_udp_sockets(removed)?;
     for path in pods {
+        // The pod has ended since it was listed.
         let Ok(file) = File::open(&path) else {
             continue;
         };
@@ -105,9 +107,10 @@ fn sweep(datapath: &Datapath, pods: Vec<PathBuf>, gone: &HashSet<RemovedBackend>
             Err(Errno::EINVAL) => continue,
             Err(error) => return Err(error).with_context(|| format!("enter {}", path.display())),
         }
-        reset += kernel.destroy_stale_sockets(gone)?;
-        stale.extend(kernel.stale_udp_sockets(gone)?);
+        reset += kernel.destroy_stale_sockets(removed)?;
+        stale.extend(kernel.stale_udp_sockets(removed)?);
     }
+
     if reset > 0 {
         tracing::info!(reset, "reset TCP connections to removed backends");
     }

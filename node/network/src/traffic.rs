@@ -19,8 +19,8 @@ use skep_telemetry::Component;
 use crate::policy::PolicyTables;
 use crate::stale::PodNamespaces;
 
-/// Readings are this many times their duration apart, within the two intervals.
-const PAUSE: u32 = 200;
+/// The pause after a reading is this many times its duration, within the two limits below.
+const PAUSE_FACTOR: u32 = 200;
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 const INTERVAL_MAX: Duration = Duration::from_mins(1);
 
@@ -53,9 +53,9 @@ impl Accounting {
         names: Weak<PolicyTables>,
     ) -> Self {
         let traffic = Arc::new(Traffic::new(node, Box::new(Pods(pods.clone(), names))));
-        let shown = Arc::downgrade(&traffic);
+        let weak = Arc::downgrade(&traffic);
         Component::Node.registry().add_source(move |text| {
-            if let Some(traffic) = shown.upgrade() {
+            if let Some(traffic) = weak.upgrade() {
                 traffic.write_metrics(text);
             }
         });
@@ -74,11 +74,16 @@ impl Accounting {
     async fn read(&self) {
         loop {
             let took = self.call(Traffic::update).await.unwrap_or(INTERVAL_MAX);
-            tokio::time::sleep(took.saturating_mul(PAUSE).clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
+            tokio::time::sleep(
+                took.saturating_mul(PAUSE_FACTOR)
+                    .clamp(INTERVAL_MIN, INTERVAL_MAX),
+            )
+            .await;
         }
     }
 
     async fn follow_pods(&self) {
+        // Another CNI plugin's pods come and go without a notification.
         let PodNamespaces::Own(mut pods) = self.pods.clone() else {
             return;
         };
@@ -95,6 +100,7 @@ impl Accounting {
         while let Some(event) = events.next().await {
             let mut zones = self.traffic.zones();
             match event {
+                // Zones stay known during a new list. Those that it lacks go at its end.
                 Event::Init => unlisted = zones.keys().cloned().collect(),
                 Event::InitDone => zones.retain(|node, _| !unlisted.contains(node)),
                 Event::Apply(node) | Event::InitApply(node) => {

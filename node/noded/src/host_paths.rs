@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result};
 use skep_cni::Install;
 use skep_network::socket_path;
 
-use crate::Options;
+use crate::options::Options;
 use crate::preflight::is_installed;
 
 const LOGS_DIR: &str = "/var/log";

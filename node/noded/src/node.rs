@@ -9,7 +9,8 @@ use skep_cri::{CgroupDriver, Cgroups, Client, Containerd, v1};
 use skep_network::NodeNetwork;
 use skep_observe::InspectService;
 
-use crate::{Options, host_paths};
+use crate::host_paths;
+use crate::options::Options;
 
 /// The time between SIGTERM and SIGKILL for containers when the whole node stops.
 const CONTAINER_GRACE_S: i64 = 2;

@@ -41,13 +41,15 @@ pub(super) fn changes(
         retain: Change::retain_slices,
     }
     .changes(slices, quarantine.clone());
-    let mut unlisted = 2_u8;
+
+    // Services and EndpointSlices.
+    let mut unlisted_kinds = 2_u8;
     let add_complete = move |(change, ends_first_list): (Change, bool)| {
-        unlisted -= u8::from(ends_first_list);
+        unlisted_kinds -= u8::from(ends_first_list);
         stream::iter(
             [change]
                 .into_iter()
-                .chain((ends_first_list && unlisted == 0).then(Change::complete)),
+                .chain((ends_first_list && unlisted_kinds == 0).then(Change::complete)),
         )
     };
     stream::select(services, slices)

@@ -51,24 +51,26 @@ impl Handover {
 
 impl Lifecycle {
     pub(crate) async fn run(self, client: Client, name: String, stop: CancellationToken) {
-        let (watching, seen) = own_node::watch(&client, &name, stop.clone());
-        tokio::join!(watching, stop.run_until_cancelled(self.follow(seen)));
+        let (watching, node_state) = own_node::watch(&client, &name, stop.clone());
+        tokio::join!(watching, stop.run_until_cancelled(self.follow(node_state)));
     }
 
-    async fn follow(&self, mut seen: watch::Receiver<Option<NodeState>>) {
-        if seen.wait_for(Option::is_some).await.is_err() {
+    async fn follow(&self, mut node_state: watch::Receiver<Option<NodeState>>) {
+        if node_state.wait_for(Option::is_some).await.is_err() {
             return;
         }
+        // Skep must not take over with incomplete tables.
         self.health.first_sync().await;
         let mut draining_since = None;
         loop {
-            let node = seen.borrow_and_update().clone().unwrap_or_default();
+            let node = node_state.borrow_and_update().clone().unwrap_or_default();
             // Read once: Serving must imply that the step saw the port too.
             let is_wanted = self.handover.is_wanted(&node);
             let has_port = self.health.has_port();
             draining_since = (self.datapath.phase() == Phase::Draining)
                 .then(|| draining_since.unwrap_or_else(Instant::now));
             let error = self.step(&node, has_port, draining_since).await.err();
+
             let state = match self.datapath.phase() {
                 Phase::Observing if error.is_some() => ProxyState::Unfit,
                 Phase::Observing => ProxyState::Observing,
@@ -77,20 +79,23 @@ impl Lifecycle {
                 Phase::Serving => ProxyState::TakingOver,
                 Phase::Draining => ProxyState::Draining,
             };
+
             self.health.yield_ports(!matches!(
                 state,
                 ProxyState::TakingOver | ProxyState::Serving
             ));
             let has_failed =
                 !self.status.report(&node, state, error.as_ref()).await || error.is_some();
+
             let pause = match state {
                 _ if has_failed => RETRY_AFTER,
                 ProxyState::Serving => RESYNC_INTERVAL,
                 _ => INTERVAL,
             };
             tokio::select! {
+                // An observer has nothing to poll for. Only a change of its Node wakes it.
                 () = sleep(pause), if has_failed || state != ProxyState::Observing => {}
-                changed = seen.changed() => if changed.is_err() { return },
+                changed = node_state.changed() => if changed.is_err() { return },
             }
         }
     }
@@ -111,11 +116,13 @@ impl Lifecycle {
             let reasons =
                 tokio::task::spawn_blocking(move || Preflight::error_messages(&datapath)).await?;
             if !reasons.is_empty() {
+                // Without a kube-proxy to fall back to, a degraded proxy is better than none.
                 ensure!(is_alone, "{}", reasons.join("; "));
                 self.status
                     .event(EventType::Warning, "Degraded", reasons.join("; "));
             }
         }
+
         let Some(takeover) = &self.takeover else {
             return Ok(());
         };
@@ -143,6 +150,8 @@ impl Lifecycle {
                 }
                 // Also completes a takeover that was interrupted.
                 takeover.serve().await?;
+                // kube-proxy has exited if Skep holds its health port. Before that, it would write
+                // its rules again.
                 if has_port {
                     takeover
                         .disable_kube_proxy_rules()
@@ -150,6 +159,7 @@ impl Lifecycle {
                         .context("failed to disable kube-proxy's rules")?;
                 }
             }
+            // Hand back only once kube-proxy runs again and has written its rules.
             (Phase::Serving, false)
                 if !has_port
                     && kube_proxy_has_synced(self.handover.healthz).await
@@ -164,6 +174,7 @@ impl Lifecycle {
                     return Ok(());
                 }
                 takeover.detach().await?;
+                // An observer's role may not allow the watch of Pods.
                 if self.handover.serve == Serve::Never {
                     takeover.stop_watching();
                 }
@@ -200,9 +211,9 @@ pub async fn stand_by(
     let _guard = stop.clone().drop_guard();
     let recorder = Recorder::spawn(client.clone(), COMPONENT, stop.clone());
     let status = Status::new(client, name, recorder);
-    let (watching, mut seen) = own_node::watch(client, name, stop.clone());
+    let (watching, mut node_state) = own_node::watch(client, name, stop.clone());
     let reporting = async {
-        let node = seen
+        let node = node_state
             .wait_for(Option::is_some)
             .await
             .ok()

@@ -97,6 +97,7 @@ impl Status {
         if seen.message.as_ref() == Some(&message) && seen.is_serving == is_serving {
             return true;
         }
+
         let now = jiff::Timestamp::now().strftime("%FT%TZ").to_string();
         let condition = json!({
             "type": PROXY_CONDITION,
@@ -106,6 +107,7 @@ impl Status {
             "lastHeartbeatTime": now,
             "lastTransitionTime": now,
         });
+        // A null removes the label.
         let labels = json!({SERVING_LABEL: is_serving.then_some("true")});
         if let Err(error) = self
             .patch(json!({"metadata": {"labels": labels}, "status": {"conditions": [condition]}}))
@@ -118,15 +120,13 @@ impl Status {
             );
             return false;
         }
-        self.event(
-            if error.is_some() {
-                EventType::Warning
-            } else {
-                EventType::Normal
-            },
-            reason,
-            message,
-        );
+
+        let kind = if error.is_some() {
+            EventType::Warning
+        } else {
+            EventType::Normal
+        };
+        self.event(kind, reason, message);
         true
     }
 

@@ -56,12 +56,12 @@ impl Takeover {
 
     /// Translates new connections. All Services must be in the tables.
     pub(crate) async fn serve(&self) -> Result<()> {
-        let mut seen = self.per_packet.subscribe();
-        let listed = tokio::time::timeout(LIST_TIMEOUT, seen.wait_for(Option::is_some))
+        let mut per_packet = self.per_packet.subscribe();
+        let listed = tokio::time::timeout(LIST_TIMEOUT, per_packet.wait_for(Option::is_some))
             .await
             .map(drop);
         listed.context("list this node's Pods, to find those with a sidecar")?;
-        self.call(move |datapath, pods| datapath.serve(pods, &addresses(&seen)))
+        self.call(move |datapath, pods| datapath.serve(pods, &addresses(&per_packet)))
             .await
     }
 
@@ -112,6 +112,7 @@ impl Takeover {
         .await
     }
 
+    /// Runs a blocking call with the pods' network namespaces. The lock serializes the calls.
     async fn call<T: Send + 'static>(
         &self,
         call: impl FnOnce(&Datapath, &[PathBuf]) -> Result<T, Error> + Send + 'static,
@@ -137,6 +138,7 @@ impl Takeover {
                     };
                 }
             }
+            // A list is published only when it is complete.
             if !matches!(event, Event::Init | Event::InitApply(_)) {
                 self.per_packet
                     .send_if_modified(|it| it.replace(pods.clone()) != *it);
@@ -145,9 +147,9 @@ impl Takeover {
     }
 
     async fn apply_pods(&self) {
-        let mut seen = self.per_packet.subscribe();
-        while seen.changed().await.is_ok() {
-            let wanted = addresses(&seen);
+        let mut per_packet = self.per_packet.subscribe();
+        while per_packet.changed().await.is_ok() {
+            let wanted = addresses(&per_packet);
             match self
                 .call(move |datapath, pods| datapath.sync_per_packet_pods(pods, &wanted))
                 .await
@@ -163,7 +165,7 @@ impl Takeover {
                         "failed to set up pods with a sidecar; retrying"
                     );
                     tokio::time::sleep(INTERVAL).await;
-                    seen.mark_changed();
+                    per_packet.mark_changed();
                 }
             }
         }
@@ -190,8 +192,9 @@ impl Takeover {
     }
 }
 
-fn addresses(seen: &watch::Receiver<PerPacket>) -> HashSet<IpAddr> {
-    seen.borrow()
+fn addresses(per_packet: &watch::Receiver<PerPacket>) -> HashSet<IpAddr> {
+    per_packet
+        .borrow()
         .iter()
         .flat_map(HashMap::values)
         .flatten()
@@ -199,6 +202,7 @@ fn addresses(seen: &watch::Receiver<PerPacket>) -> HashSet<IpAddr> {
         .collect()
 }
 
+/// The addresses of a running pod whose connections must be translated outside it.
 fn per_packet_addresses(pod: &Pod) -> Option<Vec<IpAddr>> {
     let status = pod.status.as_ref()?;
     let is_wanted = ServiceTranslation::of_pod(pod.annotations())

@@ -92,8 +92,9 @@ impl PolicyTables {
         self.directory.get_or_init(|| directory);
     }
 
-    /// Blocks until it is a namespace's turn, and changes its pods in it.
+    /// Blocks until it is the namespace's turn, and runs `change` during that turn.
     pub(crate) fn in_turn<T>(&self, namespace: &str, change: impl FnOnce(&Self) -> T) -> T {
+        // Without `unconstrained`, an exhausted task budget would make this wait forever.
         let _turn =
             futures::executor::block_on(tokio::task::unconstrained(self.turns.acquire(namespace)));
         change(self)
@@ -120,6 +121,9 @@ impl PolicyTables {
         if state.synced {
             return state.write(&self.datapath).map(drop);
         }
+
+        // The model is incomplete, so only this pod's entry is written. The full write that follows
+        // covers the rest.
         let delta = state.take_delta();
         if known {
             return Ok(());
@@ -177,13 +181,13 @@ impl PolicyTables {
         let is_single = events.len() == 1;
         let events = events.into_iter().take_while(|_| !discarded.is_cancelled());
         let handle = |model: &mut _| {
-            events.for_each(|event| lists.handle(event, model, server.as_ref(), quarantine))
+            events.for_each(|event| lists.handle(event, model, server.as_ref(), quarantine));
         };
         // A single object is compiled while it is the suspect for a panic.
         if is_single {
-            handle(model)
+            handle(model);
         } else {
-            model.batch(handle)
+            model.batch(handle);
         }
     }
 
@@ -219,23 +223,19 @@ impl State {
         attached
             .iter()
             .for_each(|(address, pod)| model.attach(*address, &pod.namespace, &pod.name));
-        let pods = Listing::new();
-        let namespaces = Listing::new();
-        let policies = Listing::new();
-        let cluster_policies = Listing::new();
-        let (discarded, problems) = Default::default();
+
         Self {
             model,
             server,
             failsafe,
             attached,
-            discarded,
-            problems,
+            discarded: CancellationToken::new(),
+            problems: Vec::new(),
             lists: Lists {
-                pods,
-                namespaces,
-                policies,
-                cluster_policies,
+                pods: Listing::new(),
+                namespaces: Listing::new(),
+                policies: Listing::new(),
+                cluster_policies: Listing::new(),
             },
             synced: false,
         }
@@ -267,6 +267,7 @@ impl State {
     }
 
     fn write(&mut self, datapath: &Datapath) -> Result<usize> {
+        // A partial model would remove an earlier daemon's policies.
         if !self.lists.is_complete() {
             return Ok(0);
         }
@@ -277,6 +278,8 @@ impl State {
         if self.synced && delta.is_empty() {
             return Ok(0);
         }
+
+        // Cleared during the write, so that a failure is followed by a full one.
         let synced = std::mem::replace(&mut self.synced, false);
         let applied = if synced {
             datapath.apply_policy(&delta, self.model.state())?
@@ -300,7 +303,7 @@ impl Lists {
             Item::Pod(event) => match self.pods.update(event) {
                 Some(Update::Apply(pod)) => model.upsert_pod(&quarantine.suspect(pod)),
                 Some(Update::Delete(pod)) => {
-                    model.remove_pod(&pod.namespace().unwrap_or_default(), &pod.name_any())
+                    model.remove_pod(&pod.namespace().unwrap_or_default(), &pod.name_any());
                 }
                 Some(Update::Replace(all)) => {
                     model.replace_pods(
@@ -313,11 +316,13 @@ impl Lists {
             },
             Item::Namespace(event) => match self.namespaces.update(event) {
                 Some(Update::Apply(namespace)) => {
-                    model.upsert_namespace(&quarantine.suspect(namespace))
+                    model.upsert_namespace(&quarantine.suspect(namespace));
                 }
                 Some(Update::Delete(namespace)) => model.remove_namespace(&namespace.name_any()),
                 Some(Update::Replace(all)) => {
-                    model.replace_namespaces(all.into_iter().map(|one| quarantine.suspect(one)));
+                    model.replace_namespaces(
+                        all.into_iter().map(|object| quarantine.suspect(object)),
+                    );
                 }
                 None => {}
             },
@@ -328,18 +333,19 @@ impl Lists {
                         .remove_policy(&policy.namespace().unwrap_or_default(), &policy.name_any());
                 }
                 Some(Update::Replace(all)) => {
-                    model.replace_policies(all.into_iter().map(|one| quarantine.suspect(one)));
+                    model
+                        .replace_policies(all.into_iter().map(|object| quarantine.suspect(object)));
                 }
                 None => {}
             },
             Item::ClusterPolicy(event) => match self.cluster_policies.update(event) {
                 Some(Update::Apply(policy)) => {
-                    model.upsert_cluster_policy(&quarantine.suspect(policy))
+                    model.upsert_cluster_policy(&quarantine.suspect(policy));
                 }
                 Some(Update::Delete(policy)) => model.remove_cluster_policy(&policy.name_any()),
                 Some(Update::Replace(all)) => {
                     model.replace_cluster_policies(
-                        all.into_iter().map(|one| quarantine.suspect(one)),
+                        all.into_iter().map(|object| quarantine.suspect(object)),
                     );
                 }
                 None => {}

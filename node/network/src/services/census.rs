@@ -28,6 +28,7 @@ struct Counter {
 pub(super) fn follow(nodes: Events<Node>) -> BoxStream<'static, Arc<Census>> {
     let next = |(mut nodes, mut counter, due): (Events<Node>, Counter, Instant)| async move {
         let mut has_changed = false;
+        // Collects changes until the interval since the last census has passed.
         while !has_changed || Instant::now() < due {
             tokio::select! {
                 () = sleep_until(due), if has_changed => {}

@@ -18,7 +18,7 @@ use skep_observe::{Difference, Inspector, Verify};
 use tokio::sync::{Notify, watch};
 
 use super::tracker::TableUpdate;
-use crate::sleep::{Sleepers, observe_activity};
+use crate::sleepers::{Sleepers, observe_activity};
 use crate::stale::PodNamespaces;
 
 /// A count of open connections is reused for this many times its duration, which bounds the CPU
@@ -32,14 +32,16 @@ pub(crate) struct ServiceTables {
     datapath: Arc<Datapath>,
     /// `None` until all Services are known.
     desired: Mutex<Option<Desired>>,
-    gone: Arc<Notify>,
+    backends_removed: Arc<Notify>,
     /// Whether another component provides the pod network. Then the datapath learns the local
     /// endpoints from EndpointSlices.
     foreign_pods: bool,
     /// The origin of the times in [`Adjustments`].
     created: Instant,
+    /// Set once the pod network is open, which needs the datapath first.
     pub(crate) pods: OnceLock<PodNamespaces>,
     pub(crate) sleepers: Sleepers,
+    /// The ready Nodes, for Services with tiers.
     pub(crate) census: watch::Sender<Arc<Census>>,
     /// The last count of open connections, and until when it is reused.
     open: Mutex<Option<(Instant, Arc<OpenConnections>)>>,
@@ -78,9 +80,11 @@ impl Desired {
             self.adjusted.remove(change.name());
             return (change.clone(), None);
         };
+        // A new port has no adjustments: its first backends need no slow start.
         let Some(former) = self.specs.insert(spec.name.clone(), Arc::clone(spec)) else {
             return (change.clone(), None);
         };
+        // An edit is usable only if it leads from exactly the last version to this one.
         let edit =
             edit.filter(|edit| Arc::ptr_eq(&edit.former, &former) && Arc::ptr_eq(&edit.next, spec));
         self.adjust(spec, edit, now, |adjustments| match edit {
@@ -103,11 +107,13 @@ impl Desired {
         change(&mut adjustments);
         let edit = edit
             .map(|edit| adjustments.apply_edit(edit, former.as_ref().unwrap_or(&edit.former), now));
+
         let written = match &edit {
             Some(edit) => Arc::clone(&edit.next),
             None if adjustments.is_empty() => Arc::clone(spec),
             None => Arc::new(adjustments.apply(spec, now)),
         };
+        // Most ports have no adjustments, and take no memory here.
         if !adjustments.is_empty() {
             self.adjusted
                 .insert(spec.name.clone(), (adjustments, Arc::clone(&written)));
@@ -142,6 +148,7 @@ impl Desired {
     }
 }
 
+/// Probes use TCP, and the only healthy backend of a port is never ejected.
 fn may_eject(spec: &ServiceSpec, backend: SocketAddr) -> bool {
     let is_ready = spec
         .backend(backend)
@@ -154,17 +161,16 @@ fn may_eject(spec: &ServiceSpec, backend: SocketAddr) -> bool {
 
 impl ServiceTables {
     pub(crate) fn new(datapath: Arc<Datapath>) -> Self {
-        let (desired, gone, pods, sleepers, census, open) = Default::default();
         ServiceTables {
             datapath,
-            desired,
-            gone,
+            desired: Mutex::default(),
+            backends_removed: Arc::default(),
             foreign_pods: false,
             created: Instant::now(),
-            pods,
-            sleepers,
-            census,
-            open,
+            pods: OnceLock::new(),
+            sleepers: Sleepers::default(),
+            census: watch::Sender::default(),
+            open: Mutex::default(),
         }
     }
 
@@ -182,7 +188,7 @@ impl ServiceTables {
 
     /// Notified after writes that may have left sockets stale.
     pub(crate) fn backends_removed(&self) -> Arc<Notify> {
-        Arc::clone(&self.gone)
+        Arc::clone(&self.backends_removed)
     }
 
     /// Applies `update` and returns the number of table operations. Blocks, as do all other calls.
@@ -197,12 +203,14 @@ impl ServiceTables {
         if has_sleeper {
             self.sleepers.prepare(&self.datapath);
         }
+
         let applied =
             match update {
                 TableUpdate::Full { specs, local } => {
                     if self.foreign_pods {
                         self.datapath.sync_foreign_pods(local)?;
                     }
+                    // Ports that remain keep their ejections and slow starts.
                     let mut former = std::mem::take(desired);
                     for spec in specs {
                         desired.specs.extend(former.specs.remove_entry(&spec.name));
@@ -229,7 +237,8 @@ impl ServiceTables {
                     }))?
                 }
             };
-        self.gone.notify_one();
+
+        self.backends_removed.notify_one();
         if has_sleeper {
             self.sleepers.written.notify_one();
         }
@@ -301,6 +310,8 @@ impl ServiceTables {
         for namespace in
             due.chunk_by_mut(|a, b| a.name.service.namespace == b.name.service.namespace)
         {
+            // In random order, so that a namespace that runs out of time does not always skip the
+            // same ports.
             namespace.shuffle(&mut rand::rng());
             let began = Instant::now();
             for spec in namespace
@@ -323,6 +334,7 @@ impl ServiceTables {
         );
     }
 
+    /// Applies `change` to the adjustments of the ports that `select` returns, and writes them.
     fn adjust(
         &self,
         select: impl FnOnce(&Desired, Duration) -> Vec<Arc<ServiceSpec>>,
@@ -334,7 +346,7 @@ impl ServiceTables {
         let specs = select(desired, now);
         let changes = specs.iter().map(|spec| {
             desired.adjust(spec, Edit::unchanged(spec).as_ref(), now, |it| {
-                change(it, now)
+                change(it, now);
             })
         });
         if !specs.is_empty()
@@ -408,7 +420,20 @@ impl Verify for ServiceTables {
     }
 
     fn activity(&self, services: &[ObjectName]) -> Option<Result<Vec<Option<Activity>>, Error>> {
-        (!self.foreign_pods).then(|| observe_activity(self, services))
+        // Use can be measured only where Skep knows the pods' interfaces.
+        let Some(PodNamespaces::Own(pods)) = self.pods.get() else {
+            return None;
+        };
+        let specs = services
+            .iter()
+            .map(|service| self.specs_of(service))
+            .collect();
+        Some(observe_activity(
+            &self.sleepers,
+            &self.datapath.inspect(),
+            pods,
+            specs,
+        ))
     }
 
     fn open_connections(&self) -> Option<Arc<OpenConnections>> {

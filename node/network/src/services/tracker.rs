@@ -113,9 +113,11 @@ impl ServiceTracker {
     /// Handles a batch. Its Services go to the backlog. Before a full write, each is computed for
     /// its last event instead. The result of `guard` is held while an input is handled.
     pub(crate) fn handle_all<G>(&mut self, batch: Vec<Input>, mut guard: impl FnMut(&Input) -> G) {
+        // Scanned backwards, to find for each event whether a later one is about the same Service.
         let mut later = HashSet::new();
         let has_later = |input| service_of(input).is_some_and(|service| !later.insert(service));
         let has_later: Vec<bool> = batch.iter().rev().map(has_later).collect();
+
         for (input, has_later) in batch.into_iter().zip(has_later.into_iter().rev()) {
             let _guard = guard(&input);
             self.model.defer(has_later || self.synced);
@@ -241,9 +243,12 @@ impl ServiceTracker {
         if !self.is_complete() {
             return None;
         }
+
+        // Taken in either case, because a full write includes them.
         let changes = std::mem::take(&mut self.pending);
         let local = std::mem::take(&mut self.pending_local);
         let edits = std::mem::take(&mut self.pending_edits);
+
         if !self.synced {
             self.synced = true;
             let specs = self.model.specs().cloned().collect();
@@ -252,6 +257,7 @@ impl ServiceTracker {
                 local: self.model.local().collect(),
             });
         }
+
         let changes: Vec<Change> = changes.into_values().collect();
         (!changes.is_empty() || !local.is_empty()).then_some(TableUpdate::Changes {
             changes,
@@ -287,6 +293,7 @@ impl ServiceTracker {
     /// The last update is in the kernel. Returns how long each change behind it took.
     pub(crate) fn programming_delays(&mut self) -> Vec<Duration> {
         let now = Timestamp::now();
+        // With no Service left to compute, the remaining changes had no effect on the tables.
         if self.backlog.is_empty() {
             self.computed
                 .extend(std::mem::take(&mut self.unwritten).into_values());

@@ -31,7 +31,7 @@ pub(super) struct Port {
     pub(super) timeout: Duration,
 }
 
-/// A request for a wake, with all that policies decide by.
+/// A request for a wake, with the fields that policies match.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Call {
     pub(super) id: u32,
@@ -74,8 +74,10 @@ pub(super) struct Queue {
 #[derive(Default)]
 struct Share {
     len: usize,
-    /// The number of its last call, and that call's service.
-    last: (u64, u32),
+    /// The value of [`Queue::turn`] at its last call.
+    last_turn: u64,
+    /// The service of its last call.
+    last_service: u32,
     /// By service. Those of one client are in the order of arrival.
     services: BTreeMap<u32, Vec<Waiter>>,
 }
@@ -142,25 +144,30 @@ impl Queue {
             range_port,
             port: Arc::clone(port),
         };
+
         if packet.age >= port.timeout {
             return Err(Outcome::TimedOut);
         }
         if self.denied.get(&call).is_some_and(|until| now < *until) {
             return Err(Outcome::Denied);
         }
+
         let total = self.len();
         let turn = self.turn;
+        // A new sender queues behind those that wait already.
         let share = self.senders.entry(sender).or_insert_with(|| Share {
-            last: (turn, 0),
+            last_turn: turn,
             ..Share::default()
         });
         let waiters = share.services.entry(id).or_default();
+        // Alone, a sender reaches this limit with half of the packets, or with an eighth for one
+        // Service.
         let is_full = total + share.len + 6 * waiters.len() >= WAITING_PACKETS_MAX;
-        let mut same = waiters
+        let mut same_flow = waiters
             .iter_mut()
             .filter(|it| it.packet.client == client && it.packet.called == called);
         if port.protocol != Protocol::Udp
-            && let Some(first) = same.next()
+            && let Some(first) = same_flow.next()
         {
             first.packet = WaitingPacket {
                 age: first.packet.age,
@@ -168,7 +175,7 @@ impl Queue {
             };
             return Ok(());
         }
-        if is_full || same.count() >= WAITING_DATAGRAMS_MAX {
+        if is_full || same_flow.count() >= WAITING_DATAGRAMS_MAX {
             return Err(Outcome::Full);
         }
         waiters.push(Waiter {
@@ -211,7 +218,7 @@ impl Queue {
                 .is_none_or(|next| next.is_some_and(|next| next <= now))
         };
         let due = |share: &Share| {
-            let last = share.last.1;
+            let last = share.last_service;
             let order = share
                 .services
                 .range(last.saturating_add(1)..)
@@ -220,13 +227,15 @@ impl Queue {
                 .filter(|(id, _)| is_due(**id))
                 .find_map(|(_, waiters)| Some(waiters.first()?.call.clone()))
         };
+
         let all = self
             .senders
             .values_mut()
             .filter_map(|share| Some((due(share)?, share)));
-        let (call, share) = all.min_by_key(|(_, share)| share.last)?;
+        let (call, share) = all.min_by_key(|(_, share)| (share.last_turn, share.last_service))?;
         self.turn += 1;
-        share.last = (self.turn, call.id);
+        share.last_turn = self.turn;
+        share.last_service = call.id;
         self.called.insert(call.id, None);
         Some(call)
     }
@@ -247,10 +256,13 @@ impl Queue {
         {
             waiters.sort_by_key(|waiter| waiter.call.source == call.source);
         }
+
         if is_allowed != Some(false) {
             self.called.insert(call.id, Some(now.plus(CALL_INTERVAL)));
             return Vec::new();
         }
+
+        // Another client may be allowed, so its call need not wait.
         self.called.remove(&call.id);
         self.denied.insert(call.clone(), now.plus(DENIAL_TTL));
         self.remove(|waiter| waiter.call == *call)
@@ -353,7 +365,7 @@ mod tests {
         let mut queue = Queue::default();
         let now = Instant::now();
         (1..3).for_each(|client| {
-            add(&mut queue, (Sender::Outside, 1), client, Protocol::Tcp, now).unwrap()
+            add(&mut queue, (Sender::Outside, 1), client, Protocol::Tcp, now).unwrap();
         });
         let first = queue.next_call(now).unwrap();
         assert_eq!(queue.finish_call(&first, None, now).len(), 0);

@@ -1,18 +1,20 @@
-//! Tells the controller how long Services have been idle on this node.
+//! The state of Services that scale to zero, and how long each has been idle on this node, which
+//! the controller asks for (ADR 354).
 
 use std::collections::HashMap;
 use std::hash::BuildHasher as _;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use skep_bpf::{Deliveries, Error, InUse, Inspector};
+use parking_lot::Mutex;
+use skep_bpf::{Datapath, Deliveries, Error, InUse, Inspector};
 use skep_clock::InstantExt as _;
+use skep_cni::Attachment;
 use skep_netmodel::sleep::{Activity, Phase, Sleep};
-use skep_netmodel::{ObjectName, Protocol, ServiceSpec};
-
-use crate::services::ServiceTables;
-use crate::stale::PodNamespaces;
+use skep_netmodel::{Protocol, ServiceSpec};
+use tokio::sync::{Notify, watch};
 
 /// A search for open connections is followed by a pause of this many times its duration.
 const SCAN_PAUSE: u32 = 3;
@@ -21,9 +23,44 @@ const SCAN_PAUSE: u32 = 3;
 #[doc(alias = "limit")]
 const DELIVERIES_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The state that the service tables share with the loop for waiting packets.
+#[derive(Default)]
+pub(crate) struct Sleepers {
+    /// Whether a Service that scales to zero has been seen.
+    is_used: AtomicBool,
+    /// Notified after such a Service was written.
+    pub(crate) written: Notify,
+    scans: Mutex<Scans>,
+}
+
+impl Sleepers {
+    /// Whether a Service that scales to zero has been seen.
+    pub(crate) fn is_used(&self) -> bool {
+        self.is_used.load(Relaxed)
+    }
+
+    /// Prepares the host, before the first such Service is written.
+    pub(crate) fn prepare(&self, datapath: &Datapath) {
+        if !self.is_used.swap(true, Relaxed) {
+            ensure_wait_device(datapath);
+        }
+    }
+}
+
+/// Creates or repairs the device on which the host's own packets wait.
+pub(crate) fn ensure_wait_device(datapath: &Datapath) {
+    if let Err(error) = datapath.ensure_wait_device() {
+        let error = &error as &dyn std::error::Error;
+        tracing::error!(
+            error,
+            "failed to set up the wait device; the host cannot connect to sleeping Services"
+        );
+    }
+}
+
 /// What a node remembers between the controller's requests.
 #[derive(Default)]
-pub(super) struct Scans {
+struct Scans {
     /// When open connections may be listed again.
     next: Option<Instant>,
     /// The hash of each UDP port's backends, and when it was first seen. Ids are reused, so there
@@ -38,38 +75,40 @@ struct Tracked {
     ports: Vec<(u32, Arc<ServiceSpec>)>,
 }
 
-/// The activity of each Service; `None` if the kernel does not track it. Blocks.
+/// The activity of each Service, given by its ports; `None` if the kernel does not track it.
+/// Blocks.
 ///
 /// # Errors
 /// A map cannot be read, or the sockets of the node or of a pod cannot be listed.
 pub(crate) fn observe_activity(
-    tables: &ServiceTables,
-    services: &[ObjectName],
+    sleepers: &Sleepers,
+    kernel: &Inspector,
+    pods: &watch::Receiver<Vec<Attachment>>,
+    services: Vec<Vec<Arc<ServiceSpec>>>,
 ) -> Result<Vec<Option<Activity>>, Error> {
-    let Some(PodNamespaces::Own(pods)) = tables.pods.get() else {
-        return Ok(vec![None; services.len()]);
-    };
-    let kernel = tables.datapath().inspect();
     let last_used = kernel.last_used()?;
     let tracked = services
-        .iter()
-        .map(|service| find_tracked(tables, &kernel, service));
+        .into_iter()
+        .map(|specs| find_tracked(kernel, specs));
     let tracked = tracked.collect::<Result<Vec<_>, _>>()?;
+
     // A recent connection keeps a Service awake anyway, and is much cheaper to find.
-    let may_be_idle = |one: &Tracked| {
-        let idle_s = one.idle_s(|id, spec| {
+    let may_be_idle = |service: &Tracked| {
+        let idle_s = service.idle_s(|id, spec| {
             if spec.protocol == Protocol::Udp {
                 Duration::MAX
             } else {
                 last_used.idle(id)
             }
         });
-        one.sleep.phase == Phase::Draining || idle_s >= one.sleep.idle_s
+        service.sleep.phase == Phase::Draining || idle_s >= service.sleep.idle_s
     };
+
     let mut used = InUse::default();
     let mut undelivered = HashMap::new();
     if tracked.iter().flatten().any(may_be_idle) {
-        let mut scans = tables.sleepers.scans.lock();
+        let mut scans = sleepers.scans.lock();
+        // The pause after the last scan bounds the CPU time that requests can cause.
         std::thread::sleep(
             scans
                 .next
@@ -81,8 +120,9 @@ pub(crate) fn observe_activity(
             .iter()
             .map(|pod| (pod.netns.clone(), pod.host_ifname.clone()))
             .collect();
+
         let began = Instant::now();
-        let ports = tracked.iter().flatten().flat_map(|one| &one.ports);
+        let ports = tracked.iter().flatten().flat_map(|service| &service.ports);
         let pause_end = || Some(Instant::now().plus(began.elapsed().saturating_mul(SCAN_PAUSE)));
         let scanned = kernel.services_in_use(&pods);
         // A search that fails is followed by a pause too.
@@ -94,10 +134,15 @@ pub(crate) fn observe_activity(
                 "failed to list open connections; no Service scales to zero"
             );
         })?;
+
+        // An open connection counts as use now.
         ports
             .clone()
             .filter(|(id, _)| used.open.contains(id))
             .for_each(|(id, _)| last_used.touch(*id));
+
+        // Datagrams count only if they reached a backend, so that denied traffic keeps nothing
+        // awake (ADR 358).
         let mut udp = ports
             .filter(|(_, spec)| spec.protocol == Protocol::Udp)
             .peekable();
@@ -114,25 +159,33 @@ pub(crate) fn observe_activity(
                 let unchanged = scans.unchanged(*id, &backends, began);
                 undelivered.insert(
                     *id,
-                    observe_undelivered(&kernel, &deliveries, &backends)?.min(unchanged),
+                    observe_undelivered(kernel, &deliveries, &backends)?.min(unchanged),
                 );
             }
         }
         scans.next = pause_end();
     }
-    let activity = |one: Tracked| {
-        let is_connecting = one.ports.iter().any(|(id, _)| used.connecting.contains(id));
+
+    let activity = |service: Tracked| {
+        let is_connecting = service
+            .ports
+            .iter()
+            .any(|(id, _)| used.connecting.contains(id));
         Activity {
-            idle_s: one.idle_s(|id, _| last_used.idle(id)),
-            delivered_idle_s: one.idle_s(|id, spec| match spec.protocol {
+            idle_s: service.idle_s(|id, _| last_used.idle(id)),
+            delivered_idle_s: service.idle_s(|id, spec| match spec.protocol {
                 Protocol::Udp => undelivered.get(&id).copied().unwrap_or_default(),
                 _ => last_used.idle(id),
             }),
-            draining_since_s: (one.sleep.phase == Phase::Draining && !is_connecting)
-                .then_some(one.sleep.since_s),
+            // A connection that is still being opened holds the acknowledgement back.
+            draining_since_s: (service.sleep.phase == Phase::Draining && !is_connecting)
+                .then_some(service.sleep.since_s),
         }
     };
-    Ok(tracked.into_iter().map(|one| one.map(activity)).collect())
+    Ok(tracked
+        .into_iter()
+        .map(|service| service.map(activity))
+        .collect())
 }
 
 impl Tracked {
@@ -149,7 +202,8 @@ impl Tracked {
 }
 
 impl Scans {
-    /// For how long a port has been seen with these backends. What earlier ones got is not known.
+    /// For how long a port has been seen with these backends. Deliveries to earlier
+    /// backends are not known.
     fn unchanged(&mut self, id: u32, backends: &[IpAddr], now: Instant) -> Duration {
         let hash = self.backends.hasher().hash_one(backends);
         let since = self
@@ -162,7 +216,7 @@ impl Scans {
     }
 }
 
-/// Zero without backends.
+/// How long ago any of the backends last received a datagram. Zero without backends.
 fn observe_undelivered(
     kernel: &Inspector,
     deliveries: &Deliveries,
@@ -179,11 +233,9 @@ fn observe_undelivered(
 }
 
 fn find_tracked(
-    tables: &ServiceTables,
     kernel: &Inspector,
-    service: &ObjectName,
+    specs: Vec<Arc<ServiceSpec>>,
 ) -> Result<Option<Tracked>, Error> {
-    let specs = tables.specs_of(service);
     let Some(sleep) = specs.first().and_then(|spec| spec.options.sleep) else {
         return Ok(None);
     };
