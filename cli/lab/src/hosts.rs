@@ -64,7 +64,7 @@ impl Hosts {
         as_on_a_wire(&cluster.outside, &cluster.nodes[1].netns);
         if xdp == Xdp::Native {
             // A veth only receives from XDP if its other end has GRO on.
-            set_offload(&cluster.switch, "node1", Offload::Merging, true);
+            set_offload(&cluster.switch, "node1", Offload::Gro, true);
         }
         let server = |node, pod| {
             Server::start(

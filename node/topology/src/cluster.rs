@@ -1,6 +1,6 @@
 //! Nodes on a switch, their pods, and a host outside the cluster.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -19,21 +19,14 @@ use tokio::runtime::Runtime;
 
 use crate::host::{Home, ONE_AT_A_TIME, Pins, open_datapath, unique_tag, write_sysctl};
 use crate::server::{POD_PORT, Server};
-
-/// IPv4 address of the host outside.
-pub const OUTSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 77, 1));
-/// The IPv6 address.
-pub const OUTSIDE_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 0x77, 0, 0, 0, 0, 0, 1));
-
-/// Each node's interface to the switch.
-pub const INTERFACE: &str = "uplink";
+use crate::switch::{INTERFACE, OUTSIDE, OUTSIDE_V6, create_switch, node_addresses, plug};
 
 /// Settings of a cluster.
 #[derive(Clone, Debug)]
 pub struct Setup {
     /// Number of nodes.
     pub nodes: u8,
-    /// The first sizes of the maps.
+    /// The initial sizes of the maps.
     pub sizes: skep_bpf::Sizes,
     /// Number of pods on each node.
     pub pods: u8,
@@ -77,7 +70,7 @@ pub struct Member {
     pub pods: Vec<MemberPod>,
     /// The addresses and pod ranges.
     pub spec: NodeSpec,
-    /// The CNI side.
+    /// The pod network, which serves the CNI plugin.
     pub network: Arc<Network>,
     /// The namespace.
     pub netns: Arc<Netns>,
@@ -105,7 +98,7 @@ pub struct MemberPod {
     _server: Server,
 }
 
-/// The datapath, for the CNI side.
+/// The datapath as the pod network sees it. It is absent while the daemon is stopped.
 struct Shared {
     netns: Arc<Netns>,
     datapath: parking_lot::Mutex<Option<Arc<Datapath>>>,
@@ -130,6 +123,7 @@ impl Endpoints for Shared {
             netns: attachment.netns.clone(),
             translation: attachment.translation.unwrap_or_default(),
         };
+
         self.netns.enter(|| {
             datapath
                 .attach_pod_interface(spec.ifindex)
@@ -180,6 +174,22 @@ impl Default for Setup {
     }
 }
 
+impl Setup {
+    fn datapath_options(&self, pins: &Path, cgroup: &Path, addresses: &[IpAddr]) -> Options {
+        let mut options = Options::new(pins, cgroup);
+        options.masquerade = true;
+        options.xdp = self.xdp;
+        options.sizes = self.sizes;
+        options.addresses = addresses.to_vec();
+        if let Some(ports) = &self.ports {
+            options.nat_ports = ports.clone();
+        }
+        (self.tune)(&mut options);
+        options.requires_encryption = self.is_encrypted;
+        options
+    }
+}
+
 impl Cluster {
     /// Creates a cluster.
     ///
@@ -196,7 +206,7 @@ impl Cluster {
         }
     }
 
-    /// Creates a cluster, of which the process can have several.
+    /// Creates a cluster without taking [`ONE_AT_A_TIME`], so that a process can have several.
     ///
     /// # Errors
     /// The host does not support it.
@@ -207,12 +217,12 @@ impl Cluster {
             .worker_threads(1)
             .enable_all()
             .build()?;
-        let switch = Netns::create(&format!("{tag}-sw"))?;
-        switch.ip(&["link", "add", "br0", "type", "bridge"])?;
-        switch.ip(&["link", "set", "br0", "up"])?;
+
+        let switch = create_switch(&tag)?;
         let outside = Netns::create(&format!("{tag}-out"))?;
         plug(&switch, &outside, "out", &[OUTSIDE, OUTSIDE_V6])?;
         let mut nodes = Vec::new();
+
         for number in 1..=setup.nodes {
             nodes.push(Member::create(
                 setup,
@@ -223,6 +233,7 @@ impl Cluster {
                 &runtime,
             )?);
         }
+
         let specs: Vec<NodeSpec> = nodes.iter().map(|node| node.spec.clone()).collect();
         for node in &mut nodes {
             let spec = plan_routing(&specs, &node.spec.name, setup.routing, &setup.listed);
@@ -230,20 +241,22 @@ impl Cluster {
             node.datapath().sync_remotes(&spec.remotes)?;
             let applied = runtime.block_on(node.network.sync_routes(&spec.routes, OVERLAY_VNI))?;
             anyhow::ensure!(applied.refused.is_empty(), "{:?}", applied.refused);
+            // Every topology also checks that syncing is idempotent.
             let again = runtime.block_on(node.network.sync_routes(&spec.routes, OVERLAY_VNI))?;
             anyhow::ensure!(
                 (again.written, again.removed) == (0, 0),
                 "written again: {again:?}"
             );
             for pod in 1..=setup.pods {
-                node.add_pod(
-                    &tag,
-                    pod,
-                    if pod == 1 { &setup.annotations } else { &[] },
-                    &runtime,
-                )?;
+                let annotations = if pod == 1 {
+                    &setup.annotations[..]
+                } else {
+                    &[]
+                };
+                node.add_pod(&tag, pod, annotations, &runtime)?;
             }
         }
+
         let server = Server::start_dual(&outside, "outside", POD_PORT);
         Ok(Self {
             nodes,
@@ -261,10 +274,11 @@ impl Cluster {
         &self.nodes[node].pods[pod]
     }
 
-    /// Does what the daemons do after a change of interfaces, addresses, routes or rules.
+    /// Syncs each datapath, as a daemon does after a change of interfaces, addresses, routes or
+    /// rules.
     ///
     /// # Errors
-    /// They cannot be listed, or a datapath returns an error.
+    /// The interfaces cannot be listed, or a datapath returns an error.
     pub fn sync_interfaces(&self) -> Result<()> {
         for node in &self.nodes {
             let uplinks = self.block_on(Uplinks::watch(
@@ -283,7 +297,7 @@ impl Cluster {
     /// Deletes a pod, and creates one with the same name and addresses, without annotations.
     ///
     /// # Errors
-    /// The CNI side returns an error.
+    /// The pod network returns an error.
     pub fn replace_pod(&mut self, node: usize, pod: usize) -> Result<()> {
         let node = &mut self.nodes[node];
         let runtime = &self._runtime;
@@ -293,13 +307,15 @@ impl Cluster {
         } else {
             Arc::new(NoEndpoints)
         };
+
         let open = |options| {
             runtime
                 .block_on(Network::open(options, Arc::clone(&endpoints)))
                 .map(Arc::new)
         };
+
         let old = node.pods.remove(pod);
-        // With the whole range, a released address would be allocated last.
+        // Limit the ranges to the old addresses: a whole range allocates a released address last.
         let pod_cidrs = old.addresses.map(IpNet::from).to_vec();
         node.network = open(skep_cni::Options {
             pod_cidrs,
@@ -310,12 +326,14 @@ impl Cluster {
             &cni_request("DEL", &old.name, &old.netns, &[]),
         ))?;
         node.add_pod(&unique_tag(), u8::try_from(pod + 1)?, &[], runtime)?;
+
+        // The new pod was appended, and moves to the position of the old one.
         node.pods[pod..].rotate_right(1);
         node.network = open(node.cni.clone())?;
         Ok(())
     }
 
-    /// Runs a future of the CNI side.
+    /// Runs a future on the runtime of the pod networks.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self._runtime.block_on(future)
     }
@@ -332,19 +350,7 @@ impl Member {
     ) -> Result<Self> {
         let name = format!("node{number}");
         let netns = Arc::new(Netns::create(&format!("{tag}-{name}"))?);
-        let addresses = [
-            IpAddr::V4(Ipv4Addr::new(192, 168, 77, 10 + number)),
-            IpAddr::V6(Ipv6Addr::new(
-                0xfd00,
-                0x77,
-                0,
-                0,
-                0,
-                0,
-                0,
-                0x10 + u16::from(number),
-            )),
-        ];
+        let addresses = node_addresses(number);
         plug(switch, &netns, &name, &addresses)?;
         let pod_cidrs: Vec<IpNet> = vec![
             format!("10.42.{number}.0/24").parse()?,
@@ -356,36 +362,29 @@ impl Member {
             pod_cidrs,
             ..NodeSpec::default()
         };
+
         if setup.over_ipv6 {
+            // Nodes reach each other by their first address.
             spec.addresses.reverse();
         }
+
         let cgroup = Cgroup::create(&format!("{tag}-{name}"))?;
         let pins = Pins(skep_bpf::pin_dir(&format!("{tag}-{name}")));
-        let mut options = Options::new(&pins.0, cgroup.path());
-        options.masquerade = true;
-        options.xdp = setup.xdp;
-        options.sizes = setup.sizes;
-        options.addresses = addresses.to_vec();
-        if let Some(ports) = &setup.ports {
-            options.nat_ports = ports.clone();
-        }
-        (setup.tune)(&mut options);
-        options.requires_encryption = setup.is_encrypted;
+        let mut options = setup.datapath_options(&pins.0, cgroup.path(), &addresses);
+
+        let (wireguard_overhead, vxlan_overhead) = if setup.over_ipv6 {
+            (WIREGUARD_OVERHEAD_V6, OVERHEAD_V6)
+        } else {
+            (WIREGUARD_OVERHEAD_V4, OVERHEAD_V4)
+        };
+
         let mut overhead = 0;
         let wireguard = setup.is_encrypted.then(|| {
-            overhead = if setup.over_ipv6 {
-                WIREGUARD_OVERHEAD_V6
-            } else {
-                WIREGUARD_OVERHEAD_V4
-            };
+            overhead = wireguard_overhead;
             runtime.block_on(WireGuard::open(Some(&netns.path()), INTERFACE, overhead))
         });
         if setup.routing == RoutingMode::Vxlan {
-            overhead += if setup.over_ipv6 {
-                OVERHEAD_V6
-            } else {
-                OVERHEAD_V4
-            };
+            overhead += vxlan_overhead;
             runtime.block_on(ensure_overlay(
                 Some(&netns.path()),
                 INTERFACE,
@@ -394,6 +393,7 @@ impl Member {
             ))?;
             options.overlay = Some(OVERLAY.to_owned());
         }
+
         let datapath = open_datapath(&netns, &options)?;
         let uplinks = runtime.block_on(Uplinks::watch(
             Some(&netns.path()),
@@ -405,6 +405,7 @@ impl Member {
             netns: Arc::clone(&netns),
             datapath: parking_lot::Mutex::new(Some(Arc::new(datapath))),
         });
+
         let cni = skep_cni::Options {
             pod_cidrs: spec.pod_cidrs.clone(),
             node_ips: spec.addresses.clone(),
@@ -415,8 +416,10 @@ impl Member {
             netkit: setup.netkit,
             netns: Some(netns.path()),
         };
+
         let endpoints: Arc<dyn Endpoints> = Arc::clone(&shared) as _;
         let network = Arc::new(runtime.block_on(Network::open(cni.clone(), endpoints))?);
+        // The default rate limit would drop ICMP errors that a test waits for.
         write_sysctl(&netns, "net/ipv4/icmp_ratelimit", "0")?;
         write_sysctl(&netns, "net/ipv6/icmp/ratelimit", "0")?;
         Ok(Self {
@@ -445,6 +448,8 @@ impl Member {
         let netns = Netns::create(&format!("{tag}-{name}"))?;
         let request = cni_request("ADD", &name, &netns, annotations);
         let answer = runtime.block_on(skep_cni::handle_cni(&self.network, &request))?;
+
+        // A runtime may repeat ADD, so every pod also checks that it is idempotent.
         let again = runtime.block_on(skep_cni::handle_cni(&self.network, &request))?;
         anyhow::ensure!(answer == again, "a second ADD answers something else");
         let answer: serde_json::Value = serde_json::from_str(&answer)?;
@@ -454,6 +459,7 @@ impl Member {
                 .context("no address")?;
             Ok(text.parse::<IpNet>()?.addr())
         };
+
         let server = Server::start_dual(&netns, &name, POD_PORT);
         let attachments = runtime.block_on(self.network.attachments());
         let attachment = attachments
@@ -482,7 +488,7 @@ impl Member {
     /// The datapath.
     ///
     /// # Panics
-    /// The daemon is dead.
+    /// The daemon is stopped.
     pub fn datapath(&self) -> Arc<Datapath> {
         self.datapath.get()
     }
@@ -495,12 +501,12 @@ impl Member {
         inside(&self.cgroup, f)
     }
 
-    /// Ends the daemon.
+    /// Stops the daemon. Its programs and maps stay pinned.
     pub fn kill(&self) {
         *self.datapath.datapath.lock() = None;
     }
 
-    /// Adds an existing pod to a new daemon, as the CNI side does.
+    /// Adds an existing pod to a new daemon, as the pod network does at startup.
     ///
     /// # Errors
     /// The datapath returns an error.
@@ -528,7 +534,7 @@ impl Member {
         Ok(())
     }
 
-    /// The cgroup whose sockets it translates.
+    /// The cgroup whose sockets the node translates.
     pub fn cgroup(&self) -> &Path {
         self.cgroup.path()
     }
@@ -574,6 +580,7 @@ fn serve_interfaces(datapath: &Datapath, netns: &Netns, interfaces: &[Uplink]) -
         is_secondary: interface.is_secondary,
         has_containers: interface.has_containers,
     };
+
     let specs: Vec<InterfaceSpec> = interfaces.iter().map(spec).collect();
     Ok(netns.enter(|| datapath.sync_interfaces(&specs))??)
 }
@@ -596,36 +603,6 @@ fn cni_request(
             .to_string()
             .into_bytes(),
     }
-}
-
-/// Connects a namespace to the switch.
-pub(crate) fn plug(switch: &Netns, netns: &Netns, port: &str, addresses: &[IpAddr]) -> Result<()> {
-    switch.ip(&[
-        "link",
-        "add",
-        port,
-        "type",
-        "veth",
-        "peer",
-        "name",
-        INTERFACE,
-        "netns",
-        netns.name(),
-    ])?;
-    switch.ip(&["link", "set", port, "master", "br0", "up"])?;
-    // Linux solicits no neighbor for a forwarded packet while the interface's link-local address is
-    // tentative, which takes up to two seconds.
-    write_sysctl(netns, &format!("net/ipv6/conf/{INTERFACE}/accept_dad"), "0")?;
-    for address in addresses {
-        let text = format!("{address}/{}", if address.is_ipv4() { 24 } else { 64 });
-        let nodad = if address.is_ipv4() {
-            &[][..]
-        } else {
-            &["nodad"][..]
-        };
-        netns.ip(&[&["addr", "add", &text, "dev", INTERFACE], nodad].concat())?;
-    }
-    netns.ip(&["link", "set", INTERFACE, "up"])
 }
 
 /// The increase of a node's counter while `f` runs.

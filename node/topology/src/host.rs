@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use skep_bpf::{Datapath, Options, detach_all};
 use skep_guard::{Cgroup, Netns, cgroup2_root};
 
-/// The lock of topologies that must be alone in the process, which is in one cgroup at a time.
+/// Serializes the topologies that move the process, which can be in only one cgroup at a time.
 pub static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 /// Starts a datapath in a namespace. If `SKEP_PROGRAM_POOL` names a directory, a new one takes its

@@ -22,12 +22,12 @@ mod offload;
 mod plain;
 mod server;
 mod stale;
+mod switch;
 
-pub use cluster::{
-    Cluster, INTERFACE, Member, MemberPod, OUTSIDE, OUTSIDE_V6, Setup, inside, moved,
-};
+pub use cluster::{Cluster, Member, MemberPod, Setup, inside, moved};
 pub use host::{Home, ONE_AT_A_TIME, Pins, open_datapath, unique_tag, write_sysctl};
 pub use offload::{Offload, set_offload};
 pub use plain::Plain;
 pub use server::{POD_PORT, Server};
 pub use stale::remove_stale;
+pub use switch::{INTERFACE, OUTSIDE, OUTSIDE_V6};

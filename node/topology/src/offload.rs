@@ -1,4 +1,4 @@
-//! Offloads of interfaces.
+//! Turns an interface's offloads on or off, as `ethtool -K` does.
 
 use std::os::fd::AsRawFd as _;
 
@@ -6,16 +6,17 @@ use skep_guard::Netns;
 
 const SIOCETHTOOL: u64 = 0x8946;
 
-/// An offload, by the command that sets it.
+/// An offload. The value is the ethtool command that sets it.
 #[derive(Clone, Copy, Debug)]
 #[repr(u32)]
 pub enum Offload {
     /// Checksums and segmentation are left to the device: `ETHTOOL_STXCSUM`.
     Checksums = 0x17,
-    /// Received packets are merged: `ETHTOOL_SGRO`.
-    Merging = 0x2c,
+    /// Generic receive offload: `ETHTOOL_SGRO`.
+    Gro = 0x2c,
 }
 
+/// `struct ifreq`, with `ifr_data` pointing to a `struct ethtool_value`.
 #[repr(C)]
 struct Request {
     name: [u8; 16],

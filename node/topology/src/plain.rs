@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use anyhow::Result;
 use skep_guard::{Netns, VethEnd, connect};
 
-use crate::cluster::{INTERFACE, OUTSIDE, plug};
 use crate::host::{unique_tag, write_sysctl};
+use crate::switch::{INTERFACE, OUTSIDE, create_switch, node_addresses, plug};
 
 /// Two nodes on a switch with routes to each other's pods, and a host outside. Addresses are those
 /// of a [`crate::Cluster`].
@@ -27,9 +27,7 @@ impl Plain {
     /// The host does not support it.
     pub fn new(pods: u8) -> Result<Self> {
         let tag = unique_tag();
-        let switch = Netns::create(&format!("{tag}-sw"))?;
-        switch.ip(&["link", "add", "br0", "type", "bridge"])?;
-        switch.ip(&["link", "set", "br0", "up"])?;
+        let switch = create_switch(&tag)?;
         let outside = Netns::create(&format!("{tag}-out"))?;
         plug(&switch, &outside, "out", &[OUTSIDE])?;
         let mut plain = Self {
@@ -38,6 +36,7 @@ impl Plain {
             outside,
             _switch: switch,
         };
+
         for number in 1..=2 {
             let node = Netns::create(&format!("{tag}-node{number}"))?;
             plug(
@@ -47,13 +46,15 @@ impl Plain {
                 &[address(number)],
             )?;
             write_sysctl(&node, "net/ipv4/ip_forward", "1")?;
-            // Packets from outside leave through their ingress interface.
+            // Packets from outside leave through their ingress interface, and an ICMP redirect
+            // would let the client skip the first node.
             write_sysctl(
                 &node,
                 &format!("net/ipv4/conf/{INTERFACE}/send_redirects"),
                 "0",
             )?;
             write_sysctl(&node, "net/ipv4/conf/all/send_redirects", "0")?;
+
             let other = 3 - number;
             node.ip(&[
                 "route",
@@ -62,13 +63,12 @@ impl Plain {
                 "via",
                 &address(other).to_string(),
             ])?;
-            plain.pods.push(
-                (1..=pods)
-                    .map(|pod| add_pod(&node, &tag, number, pod))
-                    .collect::<Result<_>>()?,
-            );
+            let pods = (1..=pods).map(|pod| add_pod(&node, &tag, number, pod));
+            plain.pods.push(pods.collect::<Result<_>>()?);
             plain.nodes.push(node);
         }
+
+        // Both directions pass the first node, as they do for a node port with a remote backend.
         let first = address(1).to_string();
         plain
             .outside
@@ -79,7 +79,7 @@ impl Plain {
 }
 
 fn address(node: u8) -> IpAddr {
-    Ipv4Addr::new(192, 168, 77, 10 + node).into()
+    node_addresses(node)[0]
 }
 
 fn add_pod(node: &Netns, tag: &str, number: u8, pod: u8) -> Result<Netns> {

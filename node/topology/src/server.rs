@@ -13,10 +13,10 @@ use skep_guard::Netns;
 /// The port that servers in pods listen on.
 pub const POD_PORT: u16 = 8080;
 
-/// How often a server checks whether it must end.
+/// The interval at which a server checks whether it must stop.
 const TICK: Duration = Duration::from_millis(50);
 
-/// TCP and UDP servers on one port. They end on drop.
+/// TCP and UDP servers on one port. They stop on drop.
 pub struct Server {
     stop: Arc<AtomicBool>,
     listener: Arc<TcpListener>,
@@ -57,11 +57,13 @@ impl Server {
             let name = name.to_owned();
             std::thread::spawn(move || serve_tcp(&listener, &stop, &name))
         };
+
         let udp = {
             let stop = Arc::clone(&stop);
             let name = name.to_owned();
             std::thread::spawn(move || serve_udp(&datagrams, &stop, &name))
         };
+
         Self {
             stop,
             listener,
@@ -106,6 +108,7 @@ fn echo(mut stream: TcpStream, stop: &AtomicBool, greeting: &str) -> io::Result<
         match stream.read(&mut buffer) {
             Ok(0) => break,
             Ok(len) => stream.write_all(&buffer[..len])?,
+            // The read timeout, which lets the loop check `stop`.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -117,10 +120,12 @@ fn echo(mut stream: TcpStream, stop: &AtomicBool, greeting: &str) -> io::Result<
     stream.shutdown(Shutdown::Both)
 }
 
+/// Answers `who` with the greeting, and echoes all other datagrams.
 fn serve_udp(socket: &UdpSocket, stop: &AtomicBool, name: &str) {
     let _ = socket.set_read_timeout(Some(TICK));
     let mut buffer = vec![0; 65_536];
     while !stop.load(Ordering::Acquire) {
+        // The usual error is the timeout, which lets the loop check `stop`.
         let Ok((len, peer)) = socket.recv_from(&mut buffer) else {
             continue;
         };

@@ -14,6 +14,7 @@ pub fn remove_stale() -> Result<()> {
     for name in stale(Path::new("/run/netns")) {
         Netns::remove_stale(&name)?;
     }
+    // All pin directories have the same parent.
     if let Some(pins) = skep_bpf::pin_dir("any").parent() {
         stale(pins)
             .into_iter()
