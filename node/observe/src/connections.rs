@@ -42,16 +42,19 @@ impl ConnectionPage {
     /// Decodes a node's answer. An array is the only page.
     ///
     /// # Errors
-    /// It is neither an array of connections nor a valid page.
+    /// The text is neither an array of connections nor a valid page.
     pub fn decode(text: &str) -> serde_json::Result<Self> {
+        // A small table, an archive and an older node all answer with an array.
         if text.starts_with('[') {
             return Ok(Self {
                 rows: serde_json::from_str(text)?,
                 ..Self::default()
             });
         }
+
         let page: Self = serde_json::from_str(text)?;
-        // Without an early exit, the compiler vectorizes this.
+        // The table goes to the user's terminal, and a node may be hostile. `fold` has no early
+        // exit, so the compiler vectorizes it.
         let is_printable = page
             .table
             .bytes()
@@ -75,6 +78,7 @@ pub(crate) fn list(
     let is_wanted = |row: &ConnectionRow| {
         (!only_nat || row.before != row.after) && target.is_none_or(|target| row.matches(target))
     };
+
     let Some(position) = query.get("continue").and_then(|text| text.parse().ok()) else {
         if query.contains_key("paged") && kernel.connection_counts()?.used as usize > PAGE_ROWS {
             return Ok(json(&ConnectionPage {
@@ -82,14 +86,10 @@ pub(crate) fn list(
                 ..ConnectionPage::default()
             }));
         }
-        return Ok(json(
-            &kernel
-                .find_connections(is_wanted)?
-                .into_iter()
-                .map(connection)
-                .collect::<Vec<_>>(),
-        ));
+        let rows = kernel.find_connections(is_wanted)?.into_iter();
+        return Ok(json(&Vec::from_iter(rows.map(connection))));
     };
+
     let mut rows = Vec::new();
     let has_ipv6 = !kernel.config()?.node_v6.is_none();
     let mut table = query
@@ -98,6 +98,7 @@ pub(crate) fn list(
     if let (Some(table), 0) = (&mut table, position) {
         table.header();
     }
+
     let next = kernel.scan_connections(position, PAGE_ROWS, |row| match &mut table {
         _ if !is_wanted(&row) => {}
         Some(table) => table.row(&row),
@@ -147,6 +148,7 @@ impl Table {
         self.word(itoa::Buffer::new().format(row.expires_s));
         self.word(row.verdict);
         self.word(&row.service);
+        // In a narrow table, the Service has ended the line.
         if self.column != 0 {
             self.word(row.kind);
         }
@@ -166,7 +168,7 @@ impl Table {
         self.word(itoa::Buffer::new().format(end.port()));
     }
 
-    /// Ends a cell with a word.
+    /// Appends a word to the cell, and pads it. The last column has no width, and ends the line.
     fn word(&mut self, word: &str) {
         self.text.extend_from_slice(if word.is_empty() {
             b"-"

@@ -6,8 +6,9 @@ use skep_dns::{Request, Verb};
 use tonic::Status;
 
 use crate::Query;
+use crate::status::blocking;
 
-/// The request for a noun, if it is the DNS server's. None of these changes anything.
+/// The request for a noun, if it is the DNS server's. All of these requests are read-only.
 pub(crate) fn verb(noun: &str, query: &Query) -> Option<Verb> {
     Some(match noun {
         "dns" => Verb::Pods,
@@ -31,8 +32,7 @@ pub(crate) async fn ask(dir: Option<PathBuf>, verb: Verb, query: &Query) -> Resu
         verb,
         namespace: query.get("namespace").cloned(),
     };
-    let answer = tokio::task::spawn_blocking(move || skep_dns::ask(&dir, &request)).await;
-    let answer = answer.map_err(|error| Status::internal(error.to_string()))?;
+    let answer = blocking(move || skep_dns::ask(&dir, &request)).await?;
     answer.map_err(|error| {
         Status::unavailable(format!("the node's DNS server did not answer: {error}"))
     })

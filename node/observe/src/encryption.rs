@@ -9,7 +9,7 @@ use skep_netmodel::WIREGUARD_DEVICES;
 
 use crate::v1::EncryptionPeer;
 
-/// The peers, and the other nodes whose traffic takes none, sorted by node.
+/// The WireGuard peers, and the nodes that have no peer in use, sorted by node.
 pub(crate) fn peers(
     own: &str,
     status: &WireGuardStatus,
@@ -27,12 +27,14 @@ pub(crate) fn peers(
     } else {
         "unencrypted"
     };
+
     let row = |node: &String| EncryptionPeer {
         node: node.clone(),
         state: state.to_owned(),
         ..EncryptionPeer::default()
     };
-    let mut without: BTreeMap<&String, EncryptionPeer> =
+
+    let mut without_peer: BTreeMap<&String, EncryptionPeer> =
         names.values().map(|&node| (node, row(node))).collect();
     let mut rows = Vec::new();
     for (device, peers) in status.peers.iter().enumerate() {
@@ -42,13 +44,15 @@ pub(crate) fn peers(
                 .addresses
                 .iter()
                 .find_map(|address| names.get(address).copied());
+            // A node can have a peer on each device. Only the one that its routes point to carries
+            // traffic.
             let is_used = peer
                 .spec
                 .addresses
                 .iter()
                 .any(|address| status.routes.get(address) == Some(&device));
             if let Some(node) = node.filter(|_| is_used) {
-                without.remove(node);
+                without_peer.remove(node);
             }
             let state = match (is_used, peer.handshake) {
                 (true, Some(_)) => "encrypted",
@@ -69,7 +73,8 @@ pub(crate) fn peers(
             });
         }
     }
-    rows.extend(without.into_values());
+
+    rows.extend(without_peer.into_values());
     rows.sort_by(|a, b| a.node.cmp(&b.node));
     rows
 }

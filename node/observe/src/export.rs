@@ -12,7 +12,7 @@ use skep_telemetry::{LogFile, LogFileOptions};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::flows::verdicts;
+use crate::flows::{UnknownVerdict, verdicts};
 use crate::{InspectService, full_name, v1};
 
 /// The size at which the file of exported flows is rotated, in MiB. Three old files are kept.
@@ -22,10 +22,36 @@ const BACKUPS_MAX: usize = 3;
 /// Records in one request, which collectors limit to 4 MiB.
 const RECORDS_MAX: usize = 2_048;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause after a failure. The events in between are lost, and reported as that.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// The pause after a failure. Events that overflow meanwhile are reported as lost.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+/// An invalid setting of a [`FlowExport`].
+#[derive(Debug, thiserror::Error)]
+pub enum FlowExportError {
+    /// The filter has an unknown key.
+    #[error("{0} is not a filter: expected verdict, pod, service or port")]
+    UnknownKey(String),
+    /// The filter has an unknown verdict.
+    #[error(transparent)]
+    Verdict(#[from] UnknownVerdict),
+    /// The filter's port is not a number up to 65535.
+    #[error("{0} is not a port")]
+    Port(String),
+    /// The collector's address has no port, or has a path or another scheme.
+    #[error("expected HOST:PORT; TLS is not supported")]
+    Collector,
+}
+
+/// Why a batch of events was not exported.
+#[derive(Debug, thiserror::Error)]
+enum SendError {
+    #[error(transparent)]
+    File(#[from] std::io::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Collector(#[from] tonic::Status),
+}
 
 /// Where a node's flows are exported.
 #[derive(Clone, Debug, Default)]
@@ -43,29 +69,24 @@ impl FlowExport {
     ///
     /// # Errors
     /// The first invalid pair.
-    pub fn parse_filter(text: &str) -> Result<v1::WatchFlowsRequest, String> {
+    pub fn parse_filter(text: &str) -> Result<v1::WatchFlowsRequest, FlowExportError> {
         let mut filter = v1::WatchFlowsRequest::default();
         for (key, value) in form_urlencoded::parse(text.as_bytes()) {
             match &*key {
                 "verdict" => {
-                    filter.verdict = verdicts(&value)
-                        .map(|_| value.into())
-                        .map_err(|it| it.message().to_owned())?;
+                    verdicts(&value)?;
+                    filter.verdict = value.into();
                 }
                 "pod" if value.parse::<std::net::IpAddr>().is_ok() => filter.pod = value.into(),
                 "pod" => filter.pod = full_name(&value),
                 "service" => filter.service = full_name(&value),
                 "port" => {
-                    filter.port = value
-                        .parse::<u16>()
-                        .map_err(|_| format!("{value} is not a port"))?
-                        .into()
+                    let port = value.parse::<u16>();
+                    filter.port = port
+                        .map_err(|_| FlowExportError::Port(value.into()))?
+                        .into();
                 }
-                _ => {
-                    return Err(format!(
-                        "{key} is not a filter: expected verdict, pod, service or port"
-                    ));
-                }
+                _ => return Err(FlowExportError::UnknownKey(key.into())),
             }
         }
         Ok(filter)
@@ -75,12 +96,13 @@ impl FlowExport {
     ///
     /// # Errors
     /// The text has neither form.
-    pub fn parse_collector(text: &str) -> Result<Endpoint, String> {
-        let endpoint =
-            Endpoint::from_shared(format!("http://{}", text.trim_start_matches("http://"))).ok();
-        let endpoint = endpoint.filter(|it| it.uri().port().is_some() && it.uri().path() == "/");
+    pub fn parse_collector(text: &str) -> Result<Endpoint, FlowExportError> {
+        let url = format!("http://{}", text.trim_start_matches("http://"));
+        let endpoint = Endpoint::from_shared(url)
+            .ok()
+            .filter(|it| it.uri().port().is_some() && it.uri().path() == "/")
+            .ok_or(FlowExportError::Collector)?;
         Ok(endpoint
-            .ok_or("expected HOST:PORT; TLS is not supported")?
             .connect_timeout(REQUEST_TIMEOUT)
             .timeout(REQUEST_TIMEOUT))
     }
@@ -94,15 +116,13 @@ impl FlowExport {
     /// other.
     pub async fn run(self, inspect: InspectService, stop: CancellationToken) {
         let file = self.file.map(|path| {
-            Sink::File(
-                LogFileOptions {
-                    path,
-                    size_max_mb: FLOW_FILE_MIB_MAX,
-                    backups_max: BACKUPS_MAX,
-                    age_max_days: 0,
-                },
-                None,
-            )
+            let options = LogFileOptions {
+                path,
+                size_max_mb: FLOW_FILE_MIB_MAX,
+                backups_max: BACKUPS_MAX,
+                age_max_days: 0,
+            };
+            Sink::File(options, None)
         });
         let otlp = self
             .otlp
@@ -126,42 +146,48 @@ impl Sink {
     async fn follow(mut self, inspect: &InspectService, filter: &v1::WatchFlowsRequest) {
         let mut lost = 0;
         let mut is_failing = false;
-        let mut fail = |error: Option<&dyn std::fmt::Display>| {
-            if let (false, Some(error)) =
-                (std::mem::replace(&mut is_failing, error.is_some()), error)
+        // Only the first of consecutive failures is logged.
+        let mut report = |error: Option<&dyn std::fmt::Display>| {
+            if let Some(error) = error
+                && !is_failing
             {
                 tracing::warn!(%error, "failed to export flows; retrying");
             }
+            is_failing = error.is_some();
         };
+
         loop {
             // The filter's pod or Service may not exist yet.
             let mut batches = match inspect.flows(filter.clone()).await {
                 Ok(batches) => batches,
                 Err(status) => {
-                    fail(Some(&status.message()));
-                    tokio::time::sleep(RETRY_AFTER).await;
+                    report(Some(&status.message()));
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                     continue;
                 }
             };
             while let Some(mut batch) = batches.recv().await {
-                let node = Some(inspect.node().to_owned());
-                batch.extend((lost > 0).then(|| v1::FlowEvent {
-                    node,
-                    lost: Some(lost),
-                    ..v1::FlowEvent::default()
-                }));
+                // A batch that could not be sent is not repeated, but counted in the next one.
+                if lost > 0 {
+                    batch.push(v1::FlowEvent {
+                        node: Some(inspect.node().to_owned()),
+                        lost: Some(lost),
+                        ..v1::FlowEvent::default()
+                    });
+                }
+
                 let count = batch.iter().map(|event| event.lost.unwrap_or(1)).sum();
                 let sent = self.send(inspect.node(), batch).await;
-                fail(sent.as_ref().err().map(|error| error as _));
+                report(sent.as_ref().err().map(|error| error as _));
                 lost = if sent.is_ok() { 0 } else { count };
                 if sent.is_err() {
-                    tokio::time::sleep(RETRY_AFTER).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
         }
     }
 
-    async fn send(&mut self, node: &str, events: Vec<v1::FlowEvent>) -> Result<(), Failure> {
+    async fn send(&mut self, node: &str, events: Vec<v1::FlowEvent>) -> Result<(), SendError> {
         match self {
             Self::File(options, open) => {
                 let options = options.clone();
@@ -294,6 +320,7 @@ mod tests {
             assert!(
                 FlowExport::parse_collector(bad)
                     .unwrap_err()
+                    .to_string()
                     .starts_with("expected HOST:PORT"),
                 "{bad}"
             );

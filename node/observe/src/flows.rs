@@ -16,15 +16,15 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::service::failed;
+use crate::status::failed;
 use crate::{Verify, v1};
 
 /// Polling interval. The kernel buffers about 13,000 events.
-const INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Cache TTL for names and filters.
-const REFRESH: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The result of a read of all Services is kept at least this many times as long as the read took.
-const SCAN_PAUSE: u32 = 20;
+const SCAN_TTL_FACTOR: u32 = 20;
 /// Batches that wait for a slow watcher. Further ones are lost, and counted.
 const BATCHES_QUEUED_MAX: usize = 8;
 
@@ -40,6 +40,11 @@ const VERDICTS: [(FlowVerdict, &str); 6] = [
     DECIDED,
     AUDITED,
 ];
+
+/// A name that is not that of a flow verdict.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} is not a verdict: forwarded, refused, dropped, waiting, audited or decided")]
+pub struct UnknownVerdict(String);
 
 /// The data needed to decode a node's events.
 #[derive(Clone)]
@@ -58,7 +63,8 @@ pub(crate) struct FlowWatchers(Arc<Mutex<Slots>>);
 #[derive(Default)]
 struct Slots {
     watchers: [Option<Watcher>; WATCHES_MAX],
-    is_read: bool,
+    /// Whether the thread that reads the events is running.
+    has_reader: bool,
 }
 
 struct Watcher {
@@ -79,7 +85,11 @@ impl<T> Scan<T> {
     fn get(&mut self, read: impl FnOnce() -> T) -> &T {
         let timed = || {
             let start = Instant::now();
-            (read(), start, start.elapsed().saturating_mul(SCAN_PAUSE))
+            (
+                read(),
+                start,
+                start.elapsed().saturating_mul(SCAN_TTL_FACTOR),
+            )
         };
         &self.0.get_or_insert_with(timed).0
     }
@@ -106,6 +116,8 @@ impl Watcher {
                 .map(|end| (end.ip().to_string(), end.port().into()))
                 .collect()
         });
+
+        // A backend with port 0 is reached at any port.
         event.destination.as_ref().is_some_and(|to| {
             [to.port(), 0]
                 .iter()
@@ -135,6 +147,7 @@ impl FlowWatchers {
                 &find_namespaces(&sources, &Handle::current()),
             );
         }
+
         let (sender, receiver) = mpsc::channel(BATCHES_QUEUED_MAX);
         let watcher = Watcher {
             wanted,
@@ -143,9 +156,12 @@ impl FlowWatchers {
             lost: 0,
             backends: Scan::default(),
         };
+
+        // The history is read once, and needs no slot in the kernel.
         if watcher.wanted.since_s != 0 {
             return send_history(watcher, &kernel, sources).map(|()| receiver);
         }
+
         let mut slots = self.0.lock();
         let is_free =
             |slot: &&mut Option<Watcher>| slot.as_ref().is_none_or(|one| one.sender.is_closed());
@@ -155,22 +171,25 @@ impl FlowWatchers {
                 "too many flow watchers: the limit is {WATCHES_MAX}"
             ))
         };
+
         *slot.ok_or_else(full)? = Some(watcher);
-        if !slots.is_read {
+        if !slots.has_reader {
             let events = datapath.flow_events().map_err(|error| failed(&error))?;
             let reader = Reader::new(self.clone(), sources, events);
             let thread = std::thread::Builder::new()
                 .name("flow-events".to_owned())
                 .spawn(move || reader.run());
             thread.map_err(|error| Status::internal(error.to_string()))?;
-            slots.is_read = true;
+            slots.has_reader = true;
         }
+
         slots.write(&datapath)?;
         Ok(receiver)
     }
 }
 
 impl Slots {
+    /// Writes the filters of all watchers to the kernel.
     fn write(&self, datapath: &Datapath) -> Result<(), Status> {
         let watches = self
             .watchers
@@ -199,10 +218,12 @@ fn send_history(mut watcher: Watcher, kernel: &Inspector, sources: Sources) -> R
         runtime: Handle::current(),
         names: Names::default(),
     };
+
     let message = |(event, count)| v1::FlowEvent {
         count: (count != 0).then_some(count),
         ..decoder.message(kernel, &event)
     };
+
     let mut batch: Vec<_> = kept
         .map_err(|error| failed(&error))?
         .into_iter()
@@ -221,10 +242,13 @@ fn filter(
     kernel: &Inspector,
     sources: &Sources,
 ) -> Result<FlowWatch, Status> {
+    let verdicts =
+        verdicts(&wanted.verdict).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let mut watch = FlowWatch {
-        verdicts: verdicts(&wanted.verdict)?.into(),
+        verdicts: verdicts.into(),
         ..FlowWatch::default()
     };
+
     watch.port = match u16::try_from(wanted.port) {
         Ok(port) => skep_bpf::Be16::new(port),
         Err(_) => {
@@ -234,6 +258,7 @@ fn filter(
             )));
         }
     };
+
     if !wanted.service.is_empty() {
         let ids = kernel
             .service_ids(&wanted.service)
@@ -253,6 +278,7 @@ fn filter(
         }
         watch.services[..ids.len()].copy_from_slice(&ids);
     }
+
     if !wanted.pod.is_empty() {
         let addresses = match (wanted.pod.parse::<IpAddr>(), wanted.pod.split_once('/')) {
             (Ok(address), _) => vec![address],
@@ -280,16 +306,13 @@ fn filter(
     Ok(watch)
 }
 
-pub(crate) fn verdicts(list: &str) -> Result<FlowVerdict, Status> {
+/// Parses a comma-separated list of verdicts. An empty list selects the default ones.
+pub(crate) fn verdicts(list: &str) -> Result<FlowVerdict, UnknownVerdict> {
     let mut wanted = FlowVerdict::empty();
     for name in list.split(',').filter(|name| !name.is_empty()) {
         let known = VERDICTS.iter().find(|(_, known)| *known == name);
-        let unknown = || {
-            Status::invalid_argument(format!(
-                "{name} is not a verdict: forwarded, refused, dropped, waiting, audited or decided"
-            ))
-        };
-        wanted |= known.ok_or_else(unknown)?.0;
+        let (verdict, _) = known.ok_or_else(|| UnknownVerdict(name.to_owned()))?;
+        wanted |= *verdict;
     }
     let usual = VERDICTS
         .iter()
@@ -325,6 +348,7 @@ fn netns_of(watch: &FlowWatch, kernel: &Inspector, namespaces: &Namespaces) -> u
             .iter()
             .any(|one| watch.addrs.contains(&(*one).into()))
     };
+
     let of_pod = namespaces
         .iter()
         .find(|(_, addresses)| is_watched(addresses))
@@ -376,6 +400,7 @@ impl Reader {
             runtime: Handle::current(),
             names: Names::default(),
         };
+
         Self {
             watchers,
             decoder,
@@ -390,7 +415,7 @@ impl Reader {
         let mut is_fresh = false;
         while let Some(datapath) = self.decoder.sources.datapath.upgrade() {
             let kernel = datapath.inspect();
-            if !is_fresh || self.refreshed.elapsed() > REFRESH {
+            if !is_fresh || self.refreshed.elapsed() > REFRESH_INTERVAL {
                 self.refresh(&datapath, &kernel);
                 is_fresh = true;
             }
@@ -399,7 +424,8 @@ impl Reader {
             let mut changed = false;
             for slot in &mut slots.watchers {
                 if slot.as_ref().is_some_and(|one| one.sender.is_closed()) {
-                    (*slot, changed) = (None, true);
+                    *slot = None;
+                    changed = true;
                 }
             }
             if changed && let Err(error) = slots.write(&datapath) {
@@ -409,33 +435,40 @@ impl Reader {
                 );
             }
             if slots.watchers.iter().all(Option::is_none) {
-                slots.is_read = false;
+                slots.has_reader = false;
                 return;
             }
+            // The thread must keep neither the lock nor the datapath while it sleeps.
             drop((slots, kernel, datapath));
-            std::thread::sleep(INTERVAL);
+            std::thread::sleep(POLL_INTERVAL);
         }
+
         // The node is stopping.
         *self.watchers.0.lock() = Slots::default();
     }
 
     /// Resolves everything again, because pods and services may have changed.
     fn refresh(&mut self, datapath: &Datapath, kernel: &Inspector) {
-        (self.decoder.names.services, self.decoder.names.pods) = Default::default();
+        self.decoder.names.services = HashMap::new();
+        self.decoder.names.pods = HashMap::new();
         self.decoder.names.cluster_ips.expire(Instant::now());
         self.refreshed = Instant::now();
-        let by_pod = self
-            .watchers
-            .0
-            .lock()
-            .watchers
-            .iter()
-            .flatten()
-            .any(|one| !one.wanted.pod.is_empty());
-        if by_pod {
+
+        // Listing the network namespaces is expensive, and only a pod filter needs them fresh.
+        let has_pod_filter = {
+            let slots = self.watchers.0.lock();
+            slots
+                .watchers
+                .iter()
+                .flatten()
+                .any(|one| !one.wanted.pod.is_empty())
+        };
+
+        if has_pod_filter {
             self.decoder.names.netns =
                 find_namespaces(&self.decoder.sources, &self.decoder.runtime);
         }
+
         let mut slots = self.watchers.0.lock();
         let mut changed = false;
         for watcher in slots.watchers.iter_mut().flatten() {
@@ -448,6 +481,7 @@ impl Reader {
             changed |= watch != watcher.watch;
             watcher.watch = watch;
         }
+
         if changed && let Err(error) = slots.write(datapath) {
             tracing::warn!(%error, "failed to update flow filters; watchers may miss events");
         }
@@ -459,18 +493,22 @@ impl Reader {
         while let Some(event) = self.events.next_event() {
             let message = self.decoder.message(kernel, &event);
             for (row, batch) in batches.iter_mut().enumerate() {
+                // The kernel sets one bit for each filter that the event has passed.
                 if event.watches & (1 << row) != 0 {
                     batch.push(message.clone());
                 }
             }
         }
+
         let lost = lost_events(kernel);
-        let newly =
+        let newly_lost =
             lost.saturating_sub(std::mem::replace(&mut self.lost, lost)) + self.events.take_lost();
         let mut slots = self.watchers.0.lock();
+
         for (watcher, mut batch) in slots.watchers.iter_mut().zip(batches) {
             let Some(watcher) = watcher else { continue };
-            watcher.lost += newly;
+            // It is unknown whose events the kernel has lost, so each watcher is told of all.
+            watcher.lost += newly_lost;
             batch.retain(|event| watcher.wants(kernel, event));
             let count = batch.len() as u64;
             if watcher.lost > 0 {
@@ -484,6 +522,7 @@ impl Reader {
             if batch.is_empty() {
                 continue;
             }
+            // A slow watcher loses events instead of delaying the others.
             match watcher.sender.try_send(batch) {
                 Ok(()) => watcher.lost = 0,
                 Err(_) => watcher.lost += count,
@@ -496,9 +535,11 @@ impl Decoder {
     fn message(&mut self, kernel: &Inspector, event: &FlowEvent) -> v1::FlowEvent {
         let mut source = (!event.src.is_none()).then(|| IpAddr::from(event.src));
         let destination = IpAddr::from(event.dst);
+        // A socket hook runs before the source address is chosen, and reports the namespace.
         if event.netns != 0 {
             source = self.address_in(kernel, event.netns, destination.is_ipv4());
         }
+
         let reason = Metric::ALL
             .into_iter()
             .find(|metric| *metric as u32 == event.reason);
@@ -513,6 +554,7 @@ impl Decoder {
             {
                 return Some(rule);
             }
+            // No rule denies the connection, so name the policies that isolate the pod.
             let (pod, ingress) = match reason {
                 Metric::DropIngressPolicy => (destination, true),
                 Metric::DropEgressPolicy => (source, false),
@@ -530,6 +572,7 @@ impl Decoder {
             pod: address.and_then(|address| names.pod(kernel, &self.sources, address)),
             domain: None,
         };
+
         let domain = source.and_then(|source| kernel.resolved_name(source, destination).ok()?);
         let time = jiff::Timestamp::try_from(event_time(event.time_ns)).ok();
         v1::FlowEvent {
@@ -543,6 +586,7 @@ impl Decoder {
                 ..end(&mut self.names, Some(destination), event.dst_port.get())
             }),
             service: match event.reason {
+                // No frontend has matched, so only the address identifies the Service.
                 skep_abi::REASON_UNKNOWN_PORT => self.names.service_at(kernel, destination),
                 _ => self.names.service(kernel, event.service),
             },
@@ -565,12 +609,15 @@ impl Decoder {
         {
             return address;
         }
+
         if !self.names.netns.contains_key(&netns) {
-            // A recently started pod.
+            // The pod may have started recently. A miss is cached too, so that it is looked up
+            // once.
             let found = find_namespaces(&self.sources, &self.runtime);
             self.names.netns.extend(found);
             self.names.netns.entry(netns).or_default();
         }
+
         self.names
             .netns
             .get(&netns)?
@@ -652,8 +699,8 @@ mod tests {
         });
         // The scan's own measurement lies between these two, however slow the machine is.
         let [early, late] = [
-            took.saturating_mul(SCAN_PAUSE),
-            before.elapsed().saturating_mul(SCAN_PAUSE + 2),
+            took.saturating_mul(SCAN_TTL_FACTOR),
+            before.elapsed().saturating_mul(SCAN_TTL_FACTOR + 2),
         ];
         for (passed, expected) in [(early, "first"), (late, "second")] {
             scan.expire(before.checked_add(passed).unwrap());
@@ -670,7 +717,7 @@ mod tests {
         assert!(
             verdicts("allowed")
                 .unwrap_err()
-                .message()
+                .to_string()
                 .starts_with("allowed is not a verdict")
         );
     }

@@ -26,6 +26,7 @@ mod properties;
 pub mod read;
 mod service;
 mod stats;
+mod status;
 mod tenant;
 mod timing;
 mod traffic;
@@ -41,7 +42,8 @@ pub mod v1 {
 pub use client::{ClientError, connect, fetch};
 pub use connections::{CONNECTION_COLUMNS, ConnectionPage};
 pub use explain::{ExplainError, FindPod, explain, full_name, port_name};
-pub use export::FlowExport;
+pub use export::{FlowExport, FlowExportError};
+pub use flows::UnknownVerdict;
 pub use lookup::{Lookups, Resolution, TraceRoute};
 pub use nouns::{Query, delete_connections, get};
 pub use preflight::{KubeProxy, Preflight};

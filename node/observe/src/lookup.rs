@@ -108,6 +108,7 @@ async fn resolve(query: &Query, network: Option<Arc<Network>>) -> Result<Resolut
     let Ok(name) = Name::from_ascii(format!("{name}.")) else {
         return Ok(Resolution::default());
     };
+
     let mut netns: Option<PathBuf> = None;
     if let Some(network) = network {
         let mut pods = network.attachments().await.into_iter();
@@ -115,11 +116,13 @@ async fn resolve(query: &Query, network: Option<Arc<Network>>) -> Result<Resolut
             .find(|pod| format!("{}/{}", pod.pod_namespace, pod.pod_name) == client)
             .map(|pod| pod.netns);
     }
+
     let permit = RESOLUTIONS
         .try_acquire()
         .map_err(|_| Status::resource_exhausted("too many names are being resolved"))?;
     let (sender, answer) = tokio::sync::oneshot::channel();
-    // A thread of the pool would stay in the pod's namespace.
+
+    // A new thread, because one of the blocking pool would stay in the pod's namespace.
     std::thread::Builder::new().spawn(move || {
         let _canceled = sender.send(exchange(netns.as_deref(), server, &name));
         drop(permit);
@@ -128,6 +131,7 @@ async fn resolve(query: &Query, network: Option<Arc<Network>>) -> Result<Resolut
         .await
         .map_err(|error| Status::internal(error.to_string()))?;
     Ok(answer.unwrap_or_else(|error| {
+        // An expired read timeout is reported as `WouldBlock`.
         let text = if error.kind() == io::ErrorKind::WouldBlock {
             "no response".to_owned()
         } else {
@@ -140,6 +144,7 @@ async fn resolve(query: &Query, network: Option<Arc<Network>>) -> Result<Resolut
     }))
 }
 
+/// Queries A and AAAA records. Moves the calling thread into `netns`.
 fn exchange(netns: Option<&Path>, server: IpAddr, name: &Name) -> io::Result<Resolution> {
     if let Some(netns) = netns {
         setns(File::open(netns)?, CloneFlags::CLONE_NEWNET)?;
@@ -149,6 +154,7 @@ fn exchange(netns: Option<&Path>, server: IpAddr, name: &Name) -> io::Result<Res
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
+
     let mut found = Resolution::default();
     let mut buffer = vec![0; RESPONSE_BYTES_MAX.into()];
     for kind in [RecordType::A, RecordType::AAAA] {
@@ -172,6 +178,7 @@ fn exchange(netns: Option<&Path>, server: IpAddr, name: &Name) -> io::Result<Res
                 RData::CNAME(target) => Some(target.0.to_ascii().trim_end_matches('.').to_owned()),
                 _ => None,
             });
+        // Both replies have the same chain of aliases.
         if found.aliases.is_empty() {
             found.aliases.extend(aliases);
         }
@@ -182,11 +189,13 @@ fn exchange(netns: Option<&Path>, server: IpAddr, name: &Name) -> io::Result<Res
                 .filter_map(|record| record.data.ip_addr()),
         );
         match reply.metadata.response_code {
+            // One family's addresses are enough for a client.
             _ if !found.addresses.is_empty() => {}
             _ if reply.metadata.truncation => {
                 return Err(io::Error::other("the response is too long for UDP"));
             }
             ResponseCode::NoError => {}
+            // The name does not exist, for any record type.
             ResponseCode::NXDomain => break,
             code => {
                 return Ok(Resolution {
@@ -196,6 +205,7 @@ fn exchange(netns: Option<&Path>, server: IpAddr, name: &Name) -> io::Result<Res
             }
         }
     }
+
     found.addresses.sort_unstable();
     Ok(found)
 }

@@ -13,7 +13,7 @@ use crate::v1;
 
 /// The default port of kube-proxy's `/configz` and `/metrics`.
 const KUBE_PROXY_PORT: u16 = 10_249;
-const TIMEOUT: Duration = Duration::from_secs(2);
+const KUBE_PROXY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A response of kube-proxy that `skep net preflight` reads. The rest is ignored.
 #[doc(alias = "limit")]
 const KUBE_PROXY_BYTES_MAX: usize = 1 << 20;
@@ -63,6 +63,7 @@ impl Preflight {
         if !config.flags.contains(ConfigFlags::FOREIGN) {
             return Ok(None);
         }
+
         let kernel = read("/proc/sys/kernel/osrelease").trim().to_owned();
         let kube_proxy = ask("/configz")
             .and_then(|it| KubeProxy::decode(&it, &ask("/metrics").unwrap_or_default()));
@@ -72,6 +73,7 @@ impl Preflight {
             kube_proxy,
             ..Self::default()
         };
+
         report.check_kube_proxy(
             has_kube_proxy_rules(true)? || has_kube_proxy_rules(false)?,
             Self::has_legacy_nat(),
@@ -90,6 +92,7 @@ impl Preflight {
                 "node ports would be closed: name an interface with --interface",
             ));
         }
+
         for program in datapath.other_programs()? {
             let message = format!(
                 "eBPF program {program} shares a hook with Skep; it must not translate Services"
@@ -147,6 +150,9 @@ impl Preflight {
                 (has_rules || has_legacy_nat).then(|| finding("KubeProxyUnknown", message)),
             );
         };
+
+        // kube-proxy reports `iptables` for both backends, but only iptables-nft has its rules in
+        // nftables.
         let is_legacy = proxy.mode == "iptables" && !has_rules && has_legacy_nat;
         if is_legacy || proxy.mode == "ipvs" {
             let mode = if is_legacy { "iptables-legacy" } else { "IPVS" };
@@ -155,10 +161,12 @@ impl Preflight {
             );
             self.errors.push(finding("KubeProxyMode", &message));
         }
+
         if proxy.masquerade_all {
             let message = "kube-proxy has masqueradeAll; with Skep, backends and their policies see the client's address";
             self.warnings.push(finding("MasqueradeAll", message));
         }
+
         if proxy.restricts_node_ports {
             let message = "kube-proxy limits the addresses of node ports; Skep opens them on all addresses of its interfaces, and on localhost";
             self.warnings.push(finding("NodePortAddresses", message));
@@ -167,7 +175,7 @@ impl Preflight {
 }
 
 impl KubeProxy {
-    /// The case and the places of the settings differ between versions.
+    /// Decodes `/configz` and `/metrics`. The case and the location of settings vary by version.
     fn decode(configz: &str, metrics: &str) -> Option<Self> {
         let all: Value = serde_json::from_str(&configz.to_lowercase()).ok()?;
         let config = all.get("kubeproxy.config.k8s.io")?;
@@ -182,6 +190,7 @@ impl KubeProxy {
                 .cloned()
                 .unwrap_or_default()
         };
+
         let series = |suffix: &'static str| {
             let lines = metrics
                 .lines()
@@ -194,16 +203,20 @@ impl KubeProxy {
                     .ok()
             })
         };
+
         let means = series("sum")
             .zip(series("count"))
             .map(|(sum, count)| 1e3 * sum / count);
         let addresses: Vec<String> =
             serde_json::from_value(setting("nodeportaddresses")).unwrap_or_default();
+
+        // By default, the nftables mode serves node ports only on the node's primary addresses.
         let is_limited = if addresses.is_empty() {
             mode == "nftables"
         } else {
             addresses.iter().any(|it| !it.ends_with("/0"))
         };
+
         Some(Self {
             mode: mode.to_owned(),
             min_sync_period: setting("minsyncperiod")
@@ -229,26 +242,27 @@ fn finding(reason: &str, message: &str) -> (String, String) {
 /// The body of kube-proxy's response.
 fn ask(path: &str) -> Option<String> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, KUBE_PROXY_PORT));
-    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).ok()?;
+    let mut stream = TcpStream::connect_timeout(&address, KUBE_PROXY_TIMEOUT).ok()?;
     let began = Instant::now();
-    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
+    stream.set_read_timeout(Some(KUBE_PROXY_TIMEOUT)).ok()?;
+
+    // With HTTP/1.0, the body is not chunked, and ends with the connection.
     stream
         .write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())
         .ok()?;
     let mut response = Vec::new();
     let mut buffer = [0; 8_192];
+
     while response.len() < KUBE_PROXY_BYTES_MAX
-        && began.elapsed() < TIMEOUT
+        && began.elapsed() < KUBE_PROXY_TIMEOUT
         && let Ok(len @ 1..) = stream.read(&mut buffer)
     {
         response.extend_from_slice(&buffer[..len]);
     }
-    Some(
-        String::from_utf8_lossy(&response)
-            .split_once("\r\n\r\n")?
-            .1
-            .to_owned(),
-    )
+
+    let response = String::from_utf8_lossy(&response);
+    let (_head, body) = response.split_once("\r\n\r\n")?;
+    Some(body.to_owned())
 }
 
 #[cfg(test)]

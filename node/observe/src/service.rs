@@ -20,6 +20,7 @@ use crate::explain::{ExplainError, explain};
 use crate::flows::{FlowWatchers, Sources};
 use crate::lookup::{Lookups, SharedLookups};
 use crate::nouns::{self, Query, json};
+use crate::status::{blocking, failed};
 use crate::timing::Timing;
 use crate::traffic::{Traffic, TrafficRow};
 use crate::v1::inspect_server::Inspect;
@@ -157,10 +158,8 @@ impl InspectService {
         F: FnOnce(&Inspector) -> Result<T, Error> + Send + 'static,
     {
         let datapath = self.datapath()?;
-        let answer = tokio::task::spawn_blocking(move || read(&datapath.inspect())).await;
-        answer
-            .map_err(|error| Status::internal(error.to_string()))?
-            .map_err(|error| failed(&error))
+        let answer = blocking(move || read(&datapath.inspect())).await?;
+        answer.map_err(|error| failed(&error))
     }
 
     /// As [`InspectService::read`], with a count of the backends' open connections.
@@ -248,15 +247,12 @@ impl InspectService {
             status.map_err(|error| Status::internal(format!("read WireGuard: {error}")))?;
         let own = self.node.clone();
         self.read(move |kernel| {
-            Ok(encryption::peers(
-                &own,
-                &status,
-                &kernel.remotes()?,
-                kernel
-                    .config()?
-                    .flags
-                    .contains(skep_abi::ConfigFlags::ENCRYPTED),
-            ))
+            let remotes = kernel.remotes()?;
+            let is_required = kernel
+                .config()?
+                .flags
+                .contains(skep_abi::ConfigFlags::ENCRYPTED);
+            Ok(encryption::peers(&own, &status, &remotes, is_required))
         })
         .await
     }
@@ -299,8 +295,12 @@ impl InspectService {
         });
         let pods: Vec<_> = pods.map(|pod| pod.netns).collect();
         let turn = Arc::clone(&self.observing).lock_owned().await;
-        self.read(move |kernel| (kernel.observed(since, &pods, has_node), turn).0)
-            .await
+        self.read(move |kernel| {
+            // The lock stays with the thread, which goes on if the caller gives up.
+            let _turn = turn;
+            kernel.observed(since, &pods, has_node)
+        })
+        .await
     }
 
     /// Connections, refusals and drops as they happen, until the receiver is dropped.
@@ -315,8 +315,7 @@ impl InspectService {
             network: self.network.clone(),
             known: self.verifiers.clone(),
         };
-        let added = tokio::task::spawn_blocking(move || watchers.add(sources, wanted)).await;
-        added.map_err(|error| Status::internal(error.to_string()))?
+        blocking(move || watchers.add(sources, wanted)).await?
     }
 
     /// Differences between the desired state and the kernel's.
@@ -333,8 +332,9 @@ impl InspectService {
             differences.extend(datapath.verify_remotes()?);
             Ok::<_, Error>(differences)
         };
-        // Programs and interfaces are read without a lock, so a pod or an interface that is just
-        // being removed differs once.
+
+        // Programs and interfaces are read without a lock, so a pod or an interface that is being
+        // removed differs once. Only what differs in two comparisons is reported.
         let differences = self.read(move |kernel| {
             let first: HashSet<_> = compare(kernel)?
                 .into_iter()
@@ -361,11 +361,8 @@ impl InspectService {
 
     async fn preflight(&self) -> Result<crate::Preflight, Status> {
         let datapath = self.datapath()?;
-        let report =
-            tokio::task::spawn_blocking(move || crate::Preflight::observe(&datapath)).await;
-        let report = report
-            .map_err(|error| Status::internal(error.to_string()))?
-            .map_err(|error| failed(&error))?;
+        let report = blocking(move || crate::Preflight::observe(&datapath)).await?;
+        let report = report.map_err(|error| failed(&error))?;
         let report = report.ok_or_else(|| {
             Status::not_found("this node has Skep's pod network: use skep net verify")
         })?;
@@ -377,65 +374,51 @@ impl InspectService {
 
     /// The rows of a noun as JSON.
     pub(crate) async fn get(&self, noun: &str, query: Query) -> Result<String, Status> {
-        if noun == "explain" {
-            let text = |name: &str| query.get(name).cloned().unwrap_or_default();
-            let request = v1::ExplainRequest {
-                source: text("source"),
-                destination: text("destination"),
-                without_socket: text("without_socket") == "true",
-            };
-            return self
-                .explain(request)
-                .await
-                .map(|answer| json(&answer).unwrap_or_default());
-        }
-        match noun {
-            "status" => return Ok(json(&self.status().await?).unwrap_or_default()),
-            "backend" => {
-                return Ok(
-                    json(&read::backends(self.read_counted(read::services).await?))
-                        .unwrap_or_default(),
-                );
-            }
+        let text = match noun {
+            "status" => json(&self.status().await?),
+            "backend" => json(&read::backends(self.read_counted(read::services).await?)),
             "service" if !query.contains_key("brief") => {
                 let mut rows = self.read_counted(read::services).await?;
-                rows.retain(|row| {
-                    query
-                        .get("prefix")
-                        .is_none_or(|prefix| row.name.starts_with(prefix))
-                });
-                return Ok(json(&rows).unwrap_or_default());
+                if let Some(prefix) = query.get("prefix") {
+                    rows.retain(|row| row.name.starts_with(prefix));
+                }
+                json(&rows)
             }
-            "service-stats" => {
-                return Ok(json(&self.read_counted(read::service_stats).await?).unwrap_or_default());
+            "service-stats" => json(&self.read_counted(read::service_stats).await?),
+            "route" => json(&self.routes().await?),
+            "bgp" => json(&Vec::from_iter(
+                self.bgp.iter().flat_map(|bgp| bgp.sessions()),
+            )),
+            "traffic" => json(&self.traffic(query).await?),
+            "preflight" => json(&self.preflight().await?),
+            "encryption" => json(&self.encryption().await?),
+            "connections" => json(&self.connections(&query).await?),
+            "verify" => json(&self.differences().await?),
+            "explain" => {
+                let text = |name: &str| query.get(name).cloned().unwrap_or_default();
+                let request = v1::ExplainRequest {
+                    source: text("source"),
+                    destination: text("destination"),
+                    without_socket: text("without_socket") == "true",
+                };
+                json(&self.explain(request).await?)
             }
-            "route" => return Ok(json(&self.routes().await?).unwrap_or_default()),
             "resolver" | "resolve" | "http-route" => {
-                return self
-                    .lookups
-                    .get(noun, &query, self.network.as_ref().and_then(Weak::upgrade))
-                    .await;
+                let network = self.network.as_ref().and_then(Weak::upgrade);
+                return self.lookups.get(noun, &query, network).await;
             }
-            "bgp" => {
-                return Ok(json(
-                    &self
-                        .bgp
-                        .iter()
-                        .flat_map(|bgp| bgp.sessions())
-                        .collect::<Vec<_>>(),
-                )
-                .unwrap_or_default());
+            _ => {
+                return match crate::dns::verb(noun, &query) {
+                    Some(verb) => crate::dns::ask(self.dns_dir.clone(), verb, &query).await,
+                    None => self.get_from_kernel(noun, query).await,
+                };
             }
-            "traffic" => return Ok(json(&self.traffic(query).await?).unwrap_or_default()),
-            "preflight" => return Ok(json(&self.preflight().await?).unwrap_or_default()),
-            "encryption" => return Ok(json(&self.encryption().await?).unwrap_or_default()),
-            "connections" => return Ok(json(&self.connections(&query).await?).unwrap_or_default()),
-            "verify" => return Ok(json(&self.differences().await?).unwrap_or_default()),
-            _ => {}
-        }
-        if let Some(verb) = crate::dns::verb(noun, &query) {
-            return crate::dns::ask(self.dns_dir.clone(), verb, &query).await;
-        }
+        };
+        Ok(text.unwrap_or_default())
+    }
+
+    /// A noun that needs only the kernel's maps.
+    async fn get_from_kernel(&self, noun: &str, query: Query) -> Result<String, Status> {
         let name = noun.to_owned();
         let found = self
             .read(move |kernel| nouns::get(kernel, &name, &query, true))
@@ -452,7 +435,7 @@ impl InspectService {
     async fn explain(&self, request: v1::ExplainRequest) -> Result<v1::Explanation, Status> {
         let datapath = self.datapath()?;
         let verifiers = self.verifiers.clone();
-        let mut around = ExplainContext::default();
+        let mut context = ExplainContext::default();
         if let Some(network) = self.network.as_ref().and_then(Weak::upgrade) {
             let pods = network.attachments().await.into_iter();
             let addresses = pods.flat_map(|pod| {
@@ -460,10 +443,11 @@ impl InspectService {
                     .into_iter()
                     .map(move |address| (address, pod.netns.clone()))
             });
-            around.netns = addresses.collect();
+            context.netns = addresses.collect();
         }
+
         let known = verifiers.clone();
-        around.policies = Some(Box::new(move |pod, ingress| {
+        context.policies = Some(Box::new(move |pod, ingress| {
             known
                 .iter()
                 .filter_map(Weak::upgrade)
@@ -476,13 +460,9 @@ impl InspectService {
                 .flat_map(|one| one.pod_addresses(namespace, name))
                 .collect()
         };
-        let answer = tokio::task::spawn_blocking(move || {
-            explain(&datapath.inspect(), &around, &find_pod, &request)
-        });
-        match answer
-            .await
-            .map_err(|error| Status::internal(error.to_string()))?
-        {
+
+        let answer = blocking(move || explain(&datapath.inspect(), &context, &find_pod, &request));
+        match answer.await? {
             Ok(answer) => Ok(v1::Explanation {
                 node: self.node.clone(),
                 ..answer
@@ -496,7 +476,7 @@ impl InspectService {
     async fn repair(&self) -> Result<Vec<v1::Difference>, Status> {
         let datapath = self.datapath()?;
         let verifiers = self.verifiers.clone();
-        let repaired = tokio::task::spawn_blocking(move || {
+        let repaired = blocking(move || {
             verifiers
                 .iter()
                 .filter_map(Weak::upgrade)
@@ -504,10 +484,7 @@ impl InspectService {
             datapath.repair_remotes()?;
             datapath.repair_programs()
         });
-        repaired
-            .await
-            .map_err(|error| Status::internal(error.to_string()))?
-            .map_err(|error| failed(&error))?;
+        repaired.await?.map_err(|error| failed(&error))?;
         self.differences().await
     }
 }
@@ -598,6 +575,7 @@ async fn follow(
             break;
         }
     }
+
     if let Some(datapath) = datapath.upgrade()
         && let Err(error) = datapath.debug(false)
     {
@@ -605,18 +583,5 @@ async fn follow(
             error = &error as &dyn std::error::Error,
             "failed to disable the eBPF debug log"
         );
-    }
-}
-
-pub(crate) fn failed(error: &Error) -> Status {
-    let mut text = error.to_string();
-    let mut source = std::error::Error::source(error);
-    while let Some(error) = source {
-        text = format!("{text}: {error}");
-        source = error.source();
-    }
-    match error {
-        Error::DebugBusy => Status::resource_exhausted(text),
-        _ => Status::internal(text),
     }
 }

@@ -21,6 +21,7 @@ pub(crate) fn service_stats(
 
 /// `None` if there were no connections.
 fn latency(buckets: &[(u32, u64)]) -> Option<v1::Latency> {
+    // Each bucket ends where the next begins. The last one has no upper bound, written as 0.
     let ends = buckets.iter().skip(1).map(|(from, _)| *from).chain([0]);
     let filled = buckets
         .iter()

@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 
 use self::flows::Streams;
 use self::scope::Scope;
+use crate::status::{blocking, internal};
 use crate::{InspectService, Query, read, v1};
 
 /// Requests for `pods/network` of one namespace that wait on a node. The node serves one at a time,
@@ -91,14 +92,14 @@ impl TenantService {
         else {
             return Err(Status::resource_exhausted("too many requests"));
         };
+
         let began = Instant::now();
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        let work = work(
-            self.service.clone(),
-            Scope::observe(&self.service, namespace).await?,
-        );
+        let scope = Scope::observe(&self.service, namespace).await?;
+        let work = work(self.service.clone(), scope);
         tokio::spawn(async move {
             let _client_left = sender.send(work.await);
+            // Idling for as long as the work took limits all tenants to half of one CPU.
             tokio::time::sleep(began.elapsed()).await;
             drop(turn);
         });
@@ -121,6 +122,7 @@ async fn answer(
         noun,
         query: Query::new(),
     };
+
     match noun {
         "service" => request.filter(rows::services).await,
         "backend" => {
@@ -176,6 +178,8 @@ async fn connections(
     scope.check(target.as_deref().unwrap_or_default())?;
     let text = service.read(move |kernel| {
         let found = kernel.find_connections(|row| {
+            // The real client is the source before translation, and the real server is the
+            // destination after it.
             [row.before[0], row.after[1]]
                 .iter()
                 .any(|end| scope.pods.contains_key(&end.ip()))
@@ -210,13 +214,14 @@ impl Request<'_> {
         self
     }
 
-    /// For a noun that filters by itself, before it sums up.
+    /// Answers a noun that filters by namespace itself, because it must do so before it aggregates.
     async fn scoped(mut self) -> Result<String, Status> {
         self.query
             .insert("namespace".to_owned(), self.scope.namespace);
         self.service.get(self.noun, self.query).await
     }
 
+    /// Answers with the rows that `filter` keeps, in the form that it returns.
     async fn each<T: DeserializeOwned + Serialize + 'static>(
         self,
         filter: fn(&Scope, T) -> Option<T>,
@@ -236,12 +241,10 @@ impl Request<'_> {
         let text = self.service.get(self.noun, self.query).await?;
         let scope = self.scope;
         let work = move || {
-            encode(&filter(
-                &scope,
-                serde_json::from_str(&text).map_err(internal)?,
-            ))
+            let all = serde_json::from_str(&text).map_err(internal)?;
+            encode(&filter(&scope, all))
         };
-        tokio::task::spawn_blocking(work).await.map_err(internal)?
+        blocking(work).await?
     }
 }
 
@@ -255,11 +258,8 @@ fn encode(value: &impl Serialize) -> Result<String, Status> {
     Ok(text)
 }
 
-fn internal(error: impl std::fmt::Display) -> Status {
-    Status::internal(error.to_string())
-}
-
-/// The error for the user. Those of the kernel may name others, and 404 stands for an older node.
+/// The error that a tenant may see. Kernel errors may name objects of other namespaces, and clients
+/// take 404 to mean that the node is too old.
 fn public_error(status: Status) -> Status {
     match status.code() {
         Code::InvalidArgument | Code::NotFound | Code::Unimplemented => {

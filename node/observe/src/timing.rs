@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::v1;
 
-const KEPT: usize = 1024;
+const SAMPLES_MAX: usize = 1024;
 
 /// The last 1,024 durations.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ impl Timing {
     pub fn observe(&self, duration: Duration) {
         let mut state = self.state.lock();
         state.count += 1;
-        if state.recent.len() == KEPT {
+        if state.recent.len() == SAMPLES_MAX {
             state.recent.pop_front();
         }
         state.recent.push_back(duration);
@@ -43,6 +43,7 @@ impl Timing {
             let rank = (sorted.len() * percent).div_ceil(100).max(1) - 1;
             milliseconds(sorted.get(rank))
         };
+
         v1::Timing {
             count: state.count,
             last_ms: milliseconds(state.recent.back()),

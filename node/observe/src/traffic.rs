@@ -18,23 +18,23 @@ use tonic::Status;
 use self::ledger::{Grouping, Labels, Ledger, OTHER, Usage};
 pub use self::ledger::{TrafficRow, sum_traffic};
 use crate::nouns::Query;
-use crate::service::failed;
+use crate::status::failed;
 
 /// Connections that a node lists with their bytes. Those with the fewest bytes are left out.
 #[doc(alias = "limit")]
 const TRAFFIC_LISTED_MAX: usize = 10_000;
 /// Requests reuse a reading for this many times its duration.
-const REUSE: u32 = 10;
+const READING_TTL_FACTOR: u32 = 10;
 /// How long the name of another node's pod is used before it is looked up again.
 const NAME_TTL: Duration = Duration::from_mins(1);
 /// How long the name of a pod that is gone is kept for its last bytes.
-const NAME_KEPT: Duration = Duration::from_mins(3);
+const NAME_RETENTION: Duration = Duration::from_mins(3);
 
 const NODE: &str = "node";
 const OUTSIDE: &str = "outside";
 const UNKNOWN: &str = "unknown";
 
-/// What traffic accounting needs to know of pods. The methods may block.
+/// The source of pods for traffic accounting. The methods may block.
 pub trait TrafficPods: Send + Sync {
     /// The network namespaces of the node's pods.
     fn netns(&self) -> Vec<PathBuf>;
@@ -60,7 +60,7 @@ struct Reader {
     names: HashMap<Ip, (String, Instant)>,
     /// The end and the duration of the last reading.
     last: Option<(Instant, Duration)>,
-    /// Its connections, most bytes first, and their pods.
+    /// The connections of the last reading, most bytes first, and their labels.
     open: Vec<MeteredConnection>,
     labels: HashMap<TrafficKey, Labels>,
 }
@@ -106,12 +106,14 @@ impl Traffic {
     pub fn update(&self, kernel: &Inspector) -> Result<Duration, Error> {
         let mut reader = self.reader.lock();
         let now = Instant::now();
-        if let Some((_, took)) = reader
+        // A reading walks all sockets. Reusing it bounds the CPU time that requests can cause.
+        if let Some((_, duration)) = reader
             .last
-            .filter(|(end, took)| end.elapsed() < took.saturating_mul(REUSE))
+            .filter(|(end, duration)| end.elapsed() < duration.saturating_mul(READING_TTL_FACTOR))
         {
-            return Ok(took);
+            return Ok(duration);
         }
+
         reader.note_pods(kernel, now)?;
         let mut reading = reader.meter.read(kernel, &self.pods.netns(), now)?;
         let mut usages = HashMap::<TrafficKey, Usage>::new();
@@ -125,6 +127,7 @@ impl Traffic {
                 },
             );
         }
+
         for MeteredConnection { key, rtt_us, .. } in &reading.open {
             let rtt_sum_us = rtt_us.unwrap_or(0).into();
             let rtt_count = rtt_us.is_some().into();
@@ -135,29 +138,32 @@ impl Traffic {
                 ..Usage::default()
             });
         }
+
         reading
             .open
             .sort_unstable_by_key(|it| Reverse(it.bytes.sent.saturating_add(it.bytes.received)));
-        (reader.open, reader.labels) = (reading.open, HashMap::new());
-        // Lookups of names wait for a server, which costs this node nothing.
-        let took = now.elapsed();
+        reader.open = reading.open;
+        reader.labels = HashMap::new();
+
+        // The duration excludes the name lookups below, which only wait for a server.
+        let duration = now.elapsed();
         let mut named = Vec::new();
         for (key, usage) in usages {
             let Some(pods) = self.label(kernel, &mut reader, &key)? else {
                 continue;
             };
-            named.push((
-                Labels {
-                    ends: pods.ends.each_ref().map(|pod| workload(pod)),
-                    ..pods.clone()
-                },
-                usage,
-            ));
+            // Totals are by workload, so that they outlive pods. Connections keep the pods' names.
+            let workloads = Labels {
+                ends: pods.ends.each_ref().map(|pod| workload(pod)),
+                ..pods.clone()
+            };
+            named.push((workloads, usage));
             reader.labels.insert(key, pods);
         }
+
         self.ledger.lock().record(&named, now);
-        reader.last = Some((Instant::now(), took));
-        Ok(took)
+        reader.last = Some((Instant::now(), duration));
+        Ok(duration)
     }
 
     /// Answers the noun `traffic`.
@@ -178,6 +184,7 @@ impl Traffic {
                 ));
             }
         };
+
         let limit = query
             .get("limit")
             .map_or(Ok(usize::MAX), |text| text.parse());
@@ -199,11 +206,13 @@ impl Traffic {
                     .filter_map(|connection| reader.row(connection, namespace)),
             ),
         };
+
         let is_wanted = |row: &TrafficRow| {
             query.get("service").is_none_or(|name| {
                 row.service == *name || row.service.split(':').next() == Some(name.as_str())
             })
         };
+
         Ok(rows
             .filter(is_wanted)
             .take(limit)
@@ -268,6 +277,7 @@ impl Traffic {
         if client == UNKNOWN && key.service == 0 {
             return Ok(None);
         }
+
         let (server, server_node) = self.locate(kernel, reader, key.server)?;
         let zone = |node: &str| {
             self.zones()
@@ -275,6 +285,7 @@ impl Traffic {
                 .map_or(UNKNOWN, String::as_str)
                 .to_owned()
         };
+
         // Traffic from outside crosses zones from the node at which it enters.
         let from = zone(client_node.as_deref().unwrap_or(&self.node));
         let zones = [
@@ -298,15 +309,18 @@ impl Traffic {
         end: Ip,
     ) -> Result<(String, Option<String>), Error> {
         let node = kernel.node_at(end.into())?;
-        if matches!(node, Some((_, true)))
-            && reader
-                .names
-                .get(&end)
-                .is_none_or(|(_, seen)| seen.elapsed() > NAME_TTL)
+        let is_pod_ip = matches!(node, Some((_, true)));
+        let is_stale = reader
+            .names
+            .get(&end)
+            .is_none_or(|(_, seen)| seen.elapsed() > NAME_TTL);
+        if is_pod_ip
+            && is_stale
             && let Some(pod) = self.pods.pod_at(end.into())
         {
             reader.names.insert(end, (pod, Instant::now()));
         }
+
         Ok(match (reader.names.get(&end), node) {
             (Some((name, _)), node) => (
                 name.clone(),
@@ -336,7 +350,7 @@ impl Reader {
             .chain([host])
             .filter(|(_, name)| !name.is_empty());
         self.names
-            .retain(|_, (_, seen)| now.duration_since(*seen) < NAME_KEPT);
+            .retain(|_, (_, seen)| now.duration_since(*seen) < NAME_RETENTION);
         self.names
             .extend(clients.map(|(client, name)| (client, (name, now))));
         Ok(())
@@ -350,6 +364,7 @@ impl Reader {
         let Labels { ends, service, .. } =
             namespace.map_or_else(|| labels.clone(), |own| labels.seen_from(own));
         let [source, destination] = [0, 1].map(|end: usize| match ends[end].as_str() {
+            // The address of another namespace's pod is hidden like its name.
             OTHER => format!(":{}", connection.ends[end].port()),
             _ => connection.ends[end].to_string(),
         });
@@ -385,13 +400,9 @@ fn sample(row: &TrafficRow, direction: &str, value: f64) -> Sample {
         &row.server,
         direction,
     ];
-    Sample::new(
-        labels(
-            names
-                .into_iter()
-                .zip(values)
-                .filter(|(_, value)| !value.is_empty()),
-        ),
-        value,
-    )
+    let pairs = names
+        .into_iter()
+        .zip(values)
+        .filter(|(_, value)| !value.is_empty());
+    Sample::new(labels(pairs), value)
 }

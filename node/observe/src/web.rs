@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 use crate::tenant::TenantService;
 use crate::{InspectService, Query, v1};
 
-/// The answer to a request that fails.
+/// The status and the body of an error response.
 type Rejection = (StatusCode, String);
 
 /// `GET /skep/net/NOUN`: the JSON of `skep net NOUN list -o json`. `explain` has the parameters
@@ -104,7 +104,7 @@ async fn tenant_flows(
     ))
 }
 
-/// One JSON object a line, until the client closes the connection.
+/// Streams one JSON object per line, until the client closes the connection.
 fn flow_lines(batches: impl Stream<Item = Vec<v1::FlowEvent>> + Send + 'static) -> Response {
     let lines = batches.map(|batch| {
         let mut text = Vec::new();

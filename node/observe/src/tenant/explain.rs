@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use tonic::Status;
 
-use super::internal;
 use super::scope::{HIDDEN, Scope, address};
 use crate::explain::split_protocol;
+use crate::status::internal;
 use crate::{InspectService, Query, v1};
 
 pub(super) async fn answer(
@@ -23,19 +23,17 @@ pub(super) async fn answer(
             "source and destination are required",
         ));
     }
+
     scope.check(if source == "node" { "" } else { &source })?;
     scope.check(&target)?;
-    let asked = own_addresses(
-        service,
-        &scope,
-        [&source, &target]
-            .into_iter()
-            .filter_map(|it| address(it))
-            .collect(),
-    );
-    let asked = asked.await?;
+
+    let ends = [&source, &target].into_iter().filter_map(|it| address(it));
+    let asked = own_addresses(service, &scope, ends.collect()).await?;
     let is_own = |end: &str| scope.owns(end) || address(end).is_some_and(|it| asked.contains(&it));
     let is_local = scope.has_pod(&source) || scope.pod_at(&source).is_some();
+
+    // A pod of another namespace is never allowed as the source: the answer would reveal its egress
+    // policy.
     let is_allowed =
         is_local || is_own(&target) && (is_own(&source) || is_host(service, &source).await?);
     if !is_allowed {
@@ -44,25 +42,29 @@ pub(super) async fn answer(
             scope.namespace
         )));
     }
+
     let request = [
         ("source", source),
         ("destination", destination),
         ("without_socket", without_socket),
     ];
     let request = Query::from(request.map(|(name, value)| (name.to_owned(), value)));
-    let whole: v1::Explanation =
+    let full: v1::Explanation =
         serde_json::from_str(&service.get("explain", request).await?).map_err(internal)?;
+
+    // The path to a foreign destination would reveal its existence and its ingress policy.
     if !is_own(&target) {
-        return Ok(egress_only(&scope, whole, target, is_local));
+        return Ok(egress_only(&scope, full, target, is_local));
     }
-    let ends = whole
+
+    let ends = full
         .outcome
         .iter()
-        .chain(&whole.others)
+        .chain(&full.others)
         .filter_map(|one| address(&one.destination))
         .collect();
     let own = own_addresses(service, &scope, ends).await?;
-    Ok(redact(&scope, whole, &own, is_local))
+    Ok(redact(&scope, full, &own, is_local))
 }
 
 /// The namespace's cluster IPs, and those `candidates` that are its pods on any node.
@@ -114,7 +116,7 @@ async fn is_host(service: &InspectService, source: &str) -> Result<bool, Status>
 /// The explanation for a destination in the namespace, whose backends may still be elsewhere.
 fn redact(
     scope: &Scope,
-    mut whole: v1::Explanation,
+    mut full: v1::Explanation,
     own: &HashSet<IpAddr>,
     is_local: bool,
 ) -> v1::Explanation {
@@ -128,11 +130,14 @@ fn redact(
         },
         false => leaving(scope, &one, one.destination.clone(), is_local),
     };
-    let others = std::mem::take(&mut whole.others)
+
+    let others = std::mem::take(&mut full.others)
         .into_iter()
         .map(show)
         .collect();
-    if let Some(backend) = whole
+
+    // The Service is the namespace's own, but its backend is not.
+    if let Some(backend) = full
         .outcome
         .as_ref()
         .filter(|one| !is_inside(one))
@@ -140,10 +145,11 @@ fn redact(
     {
         return v1::Explanation {
             others,
-            ..egress_only(scope, whole, backend, is_local)
+            ..egress_only(scope, full, backend, is_local)
         };
     }
-    let steps = whole.steps.iter().map(|one| {
+
+    let steps = full.steps.iter().map(|one| {
         step(
             &hide_names(scope, &one.at),
             &hide_names(scope, &one.decision),
@@ -151,22 +157,23 @@ fn redact(
     });
     v1::Explanation {
         steps: steps.collect(),
-        outcome: whole.outcome.map(show),
+        outcome: full.outcome.map(show),
         others,
-        ..whole
+        ..full
     }
 }
 
-/// The explanation for a destination outside the namespace. It is the same whatever is there.
+/// The explanation for a destination outside the namespace. The answer does not depend on what is
+/// there.
 fn egress_only(
     scope: &Scope,
-    whole: v1::Explanation,
+    full: v1::Explanation,
     destination: String,
     is_local: bool,
 ) -> v1::Explanation {
     let outcome = leaving(
         scope,
-        &whole.outcome.unwrap_or_default(),
+        &full.outcome.unwrap_or_default(),
         destination,
         is_local,
     );
@@ -174,12 +181,13 @@ fn egress_only(
         true => "does not drop it; the path outside the namespace is not shown",
         false => "drops it",
     };
+
     let v1::Explanation {
         source,
         destination,
         node,
         ..
-    } = whole;
+    } = full;
     let steps = vec![step("egress policy", decision)];
     v1::Explanation {
         source,
@@ -191,21 +199,25 @@ fn egress_only(
     }
 }
 
-fn leaving(scope: &Scope, whole: &v1::Outcome, destination: String, is_local: bool) -> v1::Outcome {
+/// The outcome of a connection that leaves the namespace. Only a drop by the client's own egress
+/// policy is shown.
+fn leaving(scope: &Scope, full: &v1::Outcome, destination: String, is_local: bool) -> v1::Outcome {
     let shown = v1::Outcome {
         destination,
         ..v1::Outcome::default()
     };
-    if is_local && whole.reason == "egress_policy" {
-        let verdict = whole.verdict.clone();
-        let reason = whole.reason.clone();
+
+    if is_local && full.reason == "egress_policy" {
+        let verdict = full.verdict.clone();
+        let reason = full.reason.clone();
         return v1::Outcome {
             verdict,
             reason,
-            policies: policies(scope, whole),
+            policies: policies(scope, full),
             ..shown
         };
     }
+
     v1::Outcome {
         verdict: "forwarded".to_owned(),
         receiver: "outside the namespace".to_owned(),
@@ -266,14 +278,14 @@ mod tests {
                 "policies": ["secret/deny"],
                 "next": "secret",
             });
-            let whole = json!({
+            let full = json!({
                 "steps": [{"at": "secret/db", "decision": reason}],
                 "outcome": outcome,
                 "others": [outcome],
             });
             json!(redact(
                 &Scope::example(),
-                from_value(whole).unwrap(),
+                from_value(full).unwrap(),
                 &HashSet::new(),
                 true
             ))

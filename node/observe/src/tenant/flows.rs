@@ -20,11 +20,18 @@ use crate::{InspectService, v1};
 /// one replaces the oldest if that has run for a minute, and otherwise gets 429.
 #[doc(alias = "limit")]
 const STREAMS_MAX: usize = 4;
-const GUARANTEED: Duration = Duration::from_secs(60);
+/// How long a stream runs before a new one may replace it.
+const STREAM_LIFETIME_MIN: Duration = Duration::from_secs(60);
 
 /// The live streams, oldest first. Those that have ended are removed when one is added.
 #[derive(Clone, Default)]
-pub(super) struct Streams(Arc<Mutex<Vec<(String, Instant, CancellationToken)>>>);
+pub(super) struct Streams(Arc<Mutex<Vec<LiveStream>>>);
+
+struct LiveStream {
+    namespace: String,
+    started: Instant,
+    stop: CancellationToken,
+}
 
 impl Streams {
     pub(super) async fn open(
@@ -38,11 +45,13 @@ impl Streams {
         if wanted.since_s != 0 {
             return Ok(futures::stream::iter([history(&service, &scope, wanted).await?]).boxed());
         }
+
         let stop = self.admit(&scope.namespace, Instant::now());
         let stop = stop.ok_or_else(|| Status::resource_exhausted("too many flow streams"))?;
         let guard = stop.clone().drop_guard();
         let batches = service.flows(wanted).await?;
         let (sender, receiver) = mpsc::channel(1);
+
         // A task, so that a client that does not read can be replaced too.
         tokio::spawn(async move {
             tokio::select! {
@@ -58,18 +67,30 @@ impl Streams {
     /// Adds a stream, which counts until its token is cancelled.
     fn admit(&self, namespace: &str, now: Instant) -> Option<CancellationToken> {
         let mut all = self.0.lock();
-        all.retain(|(_, _, stop)| !stop.is_cancelled());
-        if all.iter().filter(|(owner, ..)| owner == namespace).count() >= STREAMS_MAX / 2 {
+        all.retain(|stream| !stream.stop.is_cancelled());
+        if all
+            .iter()
+            .filter(|stream| stream.namespace == namespace)
+            .count()
+            >= STREAMS_MAX / 2
+        {
             return None;
         }
+
         if all.len() >= STREAMS_MAX {
-            let (_, _, oldest) = all
-                .first()
-                .filter(|(_, since, _)| now - *since >= GUARANTEED)?;
-            oldest.cancel();
+            let oldest = all.first()?;
+            if now - oldest.started < STREAM_LIFETIME_MIN {
+                return None;
+            }
+            oldest.stop.cancel();
         }
+
         let stop = CancellationToken::new();
-        all.push((namespace.to_owned(), now, stop.clone()));
+        all.push(LiveStream {
+            namespace: namespace.to_owned(),
+            started: now,
+            stop: stop.clone(),
+        });
         Some(stop)
     }
 }
@@ -85,11 +106,13 @@ pub(super) async fn drops(
         since_s: u32::MAX,
         ..v1::WatchFlowsRequest::default()
     };
+
     let mut counts = BTreeMap::<String, u64>::new();
     for event in history(service, scope, wanted).await? {
         let name = event.reason.or(event.verdict).unwrap_or_default();
         *counts.entry(name).or_default() += u64::from(event.count.unwrap_or(1));
     }
+
     let counter = |(name, packets)| v1::Counter {
         name,
         packets,
@@ -125,6 +148,7 @@ async fn relay(
 ) -> Option<()> {
     loop {
         let batch = batches.recv().await?;
+        // Pods come and go during a stream, so each batch gets a new scope.
         let scope = Scope::observe(service, namespace).await.ok()?;
         let batch: Vec<_> = batch
             .into_iter()
@@ -146,11 +170,13 @@ fn event(scope: &Scope, mut event: v1::FlowEvent) -> Option<v1::FlowEvent> {
             ..v1::FlowEvent::default()
         });
     }
+
     let time: Timestamp = event.time().parse().ok()?;
     let mut has_local = false;
     let [is_client, is_server] = [&mut event.source, &mut event.destination].map(|end| {
         let Some(end) = end else { return false };
         end.pod = match scope.pod_at(end.ip()) {
+            // The address belonged to another pod at that time.
             Some(pod) if time < pod.since => None,
             Some(pod) => {
                 has_local = true;
@@ -161,6 +187,8 @@ fn event(scope: &Scope, mut event: v1::FlowEvent) -> Option<v1::FlowEvent> {
         end.pod.is_some()
     });
     event.service = event.service.filter(|name| scope.owns(name));
+
+    // A policy's decision is shown only to the end that has the policy.
     let is_visible = match (event.verdict(), event.reason()) {
         (_, "egress_policy" | "unanswered") => is_client,
         (_, "ingress_policy") => is_server,
@@ -168,6 +196,8 @@ fn event(scope: &Scope, mut event: v1::FlowEvent) -> Option<v1::FlowEvent> {
         ("decided", _) => is_client && is_server,
         _ => is_server || event.service.is_some(),
     };
+
+    // The reason of a refusal would tell what runs at an address of another namespace.
     if !is_server
         && event.service.is_none()
         && event.verdict() == "refused"
@@ -175,9 +205,12 @@ fn event(scope: &Scope, mut event: v1::FlowEvent) -> Option<v1::FlowEvent> {
     {
         event.reason = None;
     }
+
+    // The domain is what the client has looked up.
     if let Some(end) = event.destination.as_mut().filter(|_| !is_client) {
         end.domain = None;
     }
+
     if event
         .policy
         .as_ref()
@@ -249,7 +282,7 @@ mod tests {
         );
         assert!(
             streams
-                .admit("d", now.checked_add(GUARANTEED).unwrap())
+                .admit("d", now.checked_add(STREAM_LIFETIME_MIN).unwrap())
                 .is_some()
         );
         assert!(oldest.is_cancelled() && !second.is_cancelled());

@@ -16,6 +16,7 @@ pub(super) fn services(scope: &Scope, mut all: Vec<v1::Service>) -> Vec<v1::Serv
         let next = seen.len() as u32 + 1;
         *seen.entry(id).or_insert(next)
     };
+
     all.retain(|service| scope.owns(&service.name));
     for service in &mut all {
         // A row may have been reused during the read.
@@ -24,7 +25,8 @@ pub(super) fn services(scope: &Scope, mut all: Vec<v1::Service>) -> Vec<v1::Serv
             .retain(|backend| scope.owns(&backend.service));
         service.id = renumber(&mut ids, service.id);
         for backend in &mut service.backends {
-            (backend.service_id, backend.row) = (service.id, renumber(&mut rows, backend.row));
+            backend.service_id = service.id;
+            backend.row = renumber(&mut rows, backend.row);
             // An EndpointSlice can have any address.
             backend.pod = scope.own(std::mem::take(&mut backend.pod));
         }
@@ -41,7 +43,8 @@ pub(super) fn endpoint(scope: &Scope, row: v1::Endpoint) -> Option<v1::Endpoint>
     })
 }
 
-/// Even without its name, a row for a peer elsewhere would tell that a selector matches.
+/// Keeps a row whose subject and peer are both visible. Even without its name, a row for a peer
+/// elsewhere would tell that a selector matches.
 pub(super) fn policy(scope: &Scope, row: v1::PolicyRow) -> Option<v1::PolicyRow> {
     let is_visible = |peer: &str| match peer.split_once(' ') {
         Some(("pods", rest)) => rest
@@ -53,6 +56,7 @@ pub(super) fn policy(scope: &Scope, row: v1::PolicyRow) -> Option<v1::PolicyRow>
             .is_some_and(|(_, namespace)| namespace == scope.namespace),
         _ => matches!(peer, "anyone" | "any pod"),
     };
+
     let is_own = scope.owns(&row.rule) && is_visible(&row.subject) && is_visible(&row.peer);
     is_own.then(|| v1::PolicyRow {
         subject_id: text_id(&row.subject),
@@ -61,7 +65,8 @@ pub(super) fn policy(scope: &Scope, row: v1::PolicyRow) -> Option<v1::PolicyRow>
     })
 }
 
-/// The connections of a pod are deleted with it, so none is from an earlier owner of an address.
+/// Hides the translation of another namespace's Service. The connections of a pod are deleted with
+/// it, so none is from an earlier owner of an address.
 pub(super) fn connection(scope: &Scope, mut row: ConnectionRow) -> ConnectionRow {
     if !row.service.is_empty() && !scope.owns(&row.service) {
         // Each end sees only its own side of the translation.
@@ -70,7 +75,9 @@ pub(super) fn connection(scope: &Scope, mut row: ConnectionRow) -> ConnectionRow
         } else {
             row.after
         };
-        (row.service, row.before, row.after) = (Default::default(), seen, seen);
+        row.service = Default::default();
+        row.before = seen;
+        row.after = seen;
     }
     row
 }

@@ -30,13 +30,10 @@ pub(super) struct LocalPod {
 impl Scope {
     pub(super) async fn observe(service: &InspectService, namespace: &str) -> Result<Self, Status> {
         let mut pods = HashMap::new();
-        for pod in service
-            .attachments()
-            .await?
-            .into_iter()
-            .filter(|pod| pod.pod_namespace == namespace)
-        {
+        let attachments = service.attachments().await?.into_iter();
+        for pod in attachments.filter(|pod| pod.pod_namespace == namespace) {
             let created = pod.netns.metadata().and_then(|file| file.modified()).ok();
+            // Without a creation time, the pod's flows cannot be told from those of a predecessor.
             let Some(since) = created.and_then(|time| Timestamp::try_from(time).ok()) else {
                 continue;
             };
@@ -50,6 +47,7 @@ impl Scope {
                     .map(|address| (address, local.clone())),
             );
         }
+
         Ok(Self {
             namespace: namespace.to_owned(),
             pods,

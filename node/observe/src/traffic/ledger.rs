@@ -14,9 +14,9 @@ const TRAFFIC_ROWS_MAX: usize = 2_048;
 #[doc(alias = "limit")]
 const TRAFFIC_ROWS_PER_NAMESPACE_MAX: usize = 256;
 /// How long a row without traffic or connections stays.
-const IDLE: Duration = Duration::from_hours(1);
+const IDLE_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// Stands for names that do not fit, or that are of another namespace.
+/// Replaces a name that exceeds the row limits, or that belongs to another namespace.
 pub(super) const OTHER: &str = "other";
 
 /// A row of the noun `traffic`. The grouping decides which names it has.
@@ -66,7 +66,7 @@ pub(super) enum Grouping {
     Pair,
 }
 
-/// The names of some traffic. Arrays have the client and the server.
+/// The labels of some traffic. Each array has the client, then the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Labels {
     pub(super) ends: [String; 2],
@@ -102,6 +102,7 @@ impl TrafficRow {
         } else {
             "via"
         };
+
         let Self {
             workload,
             protocol,
@@ -135,6 +136,7 @@ impl TrafficRow {
 pub fn sum_traffic(rows: impl IntoIterator<Item = TrafficRow>) -> Vec<TrafficRow> {
     let mut sums = HashMap::<String, (TrafficRow, Usage)>::new();
     for row in rows {
+        // Each mean RTT is weighted by its number of connections.
         let rtt_count = row.rtt_us.map_or(0, |_| row.open);
         let rtt_sum_us = rtt_count.saturating_mul(row.rtt_us.unwrap_or(0).into());
         let usage = Usage {
@@ -149,6 +151,7 @@ pub fn sum_traffic(rows: impl IntoIterator<Item = TrafficRow>) -> Vec<TrafficRow
             .1
             .add(usage);
     }
+
     let mut rows: Vec<_> = sums
         .into_values()
         .map(|(row, usage)| usage.fill(row))
@@ -194,6 +197,11 @@ impl Labels {
             .filter_map(|name| Some(name.split_once('/')?.0))
     }
 
+    /// The namespace against whose limit the row counts. Empty if it names none.
+    fn owner(&self) -> String {
+        self.namespaces().next().unwrap_or_default().to_owned()
+    }
+
     /// Whether the namespace has the client or the server. A Service only counts if neither is a
     /// pod, because its owner may list any backend.
     pub(super) fn concerns(&self, namespace: &str) -> bool {
@@ -226,6 +234,7 @@ impl Grouping {
             ends: [name.clone(), String::new()],
             ..Labels::default()
         };
+
         match self {
             Self::Service if labels.service.is_empty() => Vec::new(),
             Self::Service => vec![(
@@ -237,6 +246,7 @@ impl Grouping {
             )],
             Self::Workload => vec![
                 (workload(&labels.ends[0]), usage),
+                // The server has sent what the client has received.
                 (
                     workload(&labels.ends[1]),
                     Usage {
@@ -263,6 +273,7 @@ impl Grouping {
         } else {
             labels.ends
         };
+
         usage.fill(match self {
             Self::Workload => TrafficRow {
                 workload: client,
@@ -309,6 +320,7 @@ impl Ledger {
         let Some(namespace) = namespace else {
             return sum_traffic(table(by).map(|(labels, usage)| by.row(labels.clone(), usage)));
         };
+        // Only the pairs know both ends, so a namespace's totals are derived from them.
         let own = table(Grouping::Pair).filter(|(labels, _)| labels.concerns(namespace));
         let own = own.flat_map(|(labels, usage)| by.split(&labels.seen_from(namespace), usage));
         sum_traffic(own.map(|(labels, usage)| by.row(labels, usage)))
@@ -316,9 +328,10 @@ impl Ledger {
 }
 
 impl Totals {
+    /// Starts a reading: expires idle rows, and resets what describes open connections.
     fn begin(&mut self, now: Instant) {
         self.rows
-            .retain(|_, (_, used)| now.duration_since(*used) < IDLE);
+            .retain(|_, (_, used)| now.duration_since(*used) < IDLE_TIMEOUT);
         self.by_namespace.clear();
         for (labels, (usage, _)) in &mut self.rows {
             *usage = Usage {
@@ -326,19 +339,13 @@ impl Totals {
                 received: usage.received,
                 ..Usage::default()
             };
-            *self
-                .by_namespace
-                .entry(labels.namespaces().next().unwrap_or_default().to_owned())
-                .or_default() += 1;
+            *self.by_namespace.entry(labels.owner()).or_default() += 1;
         }
     }
 
     fn add(&mut self, mut labels: Labels, usage: Usage, now: Instant) {
         if !self.rows.contains_key(&labels) {
-            let owned = self
-                .by_namespace
-                .entry(labels.namespaces().next().unwrap_or_default().to_owned())
-                .or_default();
+            let owned = self.by_namespace.entry(labels.owner()).or_default();
             if *owned < TRAFFIC_ROWS_PER_NAMESPACE_MAX && self.rows.len() < TRAFFIC_ROWS_MAX {
                 *owned += 1;
             } else {
@@ -352,6 +359,7 @@ impl Totals {
                     .for_each(|name| OTHER.clone_into(name));
             }
         }
+
         let (total, used) = self
             .rows
             .entry(labels)
