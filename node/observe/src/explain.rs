@@ -29,22 +29,22 @@ pub type FindPod<'a> = &'a dyn Fn(&str, &str) -> Vec<IpAddr>;
 /// A name or port is unknown, or a program cannot be run.
 pub fn explain(
     kernel: &Inspector,
-    around: &ExplainContext,
+    context: &ExplainContext,
     find_pod: FindPod<'_>,
     request: &v1::ExplainRequest,
 ) -> Result<v1::Explanation, ExplainError> {
     let names = Names { kernel, find_pod };
     let sources = names.source(&request.source)?;
     let targets = names.destination(&request.destination)?;
-    let is_same = |source: &Option<IpAddr>, target: &Target| {
+    let is_same_family = |source: &Option<IpAddr>, target: &Target| {
         source.is_none_or(|source| source.is_ipv4() == target.address.is_ipv4())
     };
-    let pairs = targets
+
+    // The node has addresses of both families, so it fits any target.
+    let mut pairs = targets
         .iter()
         .flat_map(|target| sources.iter().map(move |source| (source, target)));
-    let Some((source, target)) = pairs
-        .into_iter()
-        .find(|(source, target)| is_same(source, target))
+    let Some((source, target)) = pairs.find(|(source, target)| is_same_family(source, target))
     else {
         let text = format!(
             "{} and {} have no address of the same family",
@@ -52,6 +52,7 @@ pub fn explain(
         );
         return Err(ExplainError::Question(text));
     };
+
     let destination = target.address;
     let port = target.port;
     let has_socket = !request.without_socket;
@@ -62,17 +63,14 @@ pub fn explain(
         proto: target.proto,
         has_socket,
     };
-    let answer = Explainer::open(kernel, around)?.explain(&question)?;
+
+    let answer = Explainer::open(kernel, context)?.explain(&question)?;
     let asked = SocketAddr::new(destination, port);
-    Ok(message(
-        answer,
-        request,
-        source.map(|source| source.to_string()),
-        asked,
-        target.proto,
-    ))
+    let source = source.map(|source| source.to_string());
+    Ok(message(answer, request, source, asked, target.proto))
 }
 
+/// Converts an explanation to the protocol's message, with the names that the user gave.
 fn message(
     answer: Explanation,
     request: &v1::ExplainRequest,
@@ -85,6 +83,7 @@ fn message(
         PROTO_UDP => "UDP",
         _ => "ICMP",
     };
+
     let end = |end: SocketAddr| {
         if end.port() == 0 {
             end.ip().to_string()
@@ -92,6 +91,7 @@ fn message(
             end.to_string()
         }
     };
+
     let named = |name: &str, address: String| {
         if name == address || name.parse::<SocketAddr>().is_ok() {
             address
@@ -99,6 +99,7 @@ fn message(
             format!("{name} ({address})")
         }
     };
+
     let step = |Step {
                     at,
                     decision,
@@ -108,10 +109,12 @@ fn message(
         decision,
         entries: entries.into_iter().map(entry).collect(),
     };
+
     let outcome = |one: Outcome| v1::Outcome {
         verdict: one.verdict.name().to_owned(),
         reason: one.reason,
         policies: one.policies,
+        // The client sends this request to the next node, to continue the path there.
         question: one.next.is_some().then(|| v1::ExplainRequest {
             source: one.source.ip().to_string(),
             destination: format!("{}/{protocol}", end(one.destination)),
@@ -122,6 +125,7 @@ fn message(
         receiver: one.receiver,
         next: one.next.unwrap_or_default(),
     };
+
     let source = source.map_or_else(
         || "node".to_owned(),
         |source| named(&request.source, source),
@@ -137,7 +141,7 @@ fn message(
     }
 }
 
-/// A destination.
+/// A destination whose name has been resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Target {
     address: IpAddr,
@@ -168,6 +172,8 @@ impl Names<'_> {
         Ok(found.into_iter().map(Some).collect())
     }
 
+    /// The addresses of `HOST[:PORT][/PROTOCOL]`. Without a port, that is a Service's only port, or
+    /// else an echo request.
     fn destination(&self, text: &str) -> Result<Vec<Target>, ExplainError> {
         let (host, protocol) = split_protocol(text);
         let wanted = protocol.map(|name| match name.to_ascii_uppercase().as_str() {
@@ -193,12 +199,14 @@ impl Names<'_> {
                 proto,
             }
         };
+
         if let Ok(address) = host.parse::<IpAddr>() {
             return Ok(vec![at(address, None)]);
         }
         if let Ok(end) = host.parse::<SocketAddr>() {
             return Ok(vec![at(end.ip(), Some(end.port()))]);
         }
+
         let (name, port) = host
             .split_once(':')
             .map_or((host, None), |(name, port)| (name, Some(port)));
@@ -211,10 +219,13 @@ impl Names<'_> {
                 .filter(|address| !address.is_loopback());
             return Ok(own.map(|address| at(address, port)).collect());
         }
+
+        // A Service wins over a pod with the same name.
         let services = self.service(&full_name(name), port, wanted)?;
         if !services.is_empty() {
             return only_port(services, text);
         }
+
         let port = port.map(|port| number(port, text)).transpose()?;
         let pods = self.pod(name)?;
         if pods.is_empty() {
@@ -262,9 +273,11 @@ impl Names<'_> {
                 found.push(target);
             }
         }
+
         found.sort_unstable();
         found.dedup();
-        // A number without a protocol is a port of TCP, also if its row is missing.
+        // A port number without a protocol means TCP, even if the Service has that port only for
+        // UDP.
         if proto.is_none() && port.is_some_and(|port| port.parse::<u16>().is_ok()) {
             found.iter_mut().for_each(|target| target.proto = PROTO_TCP);
             found.dedup();
@@ -274,6 +287,7 @@ impl Names<'_> {
 
     fn pod(&self, name: &str) -> Result<Vec<IpAddr>, ExplainError> {
         let full = full_name(name);
+        // Local pods come from the kernel, so they are also found without a daemon.
         let own = self
             .kernel
             .endpoints()?
@@ -300,6 +314,7 @@ fn only_port(targets: Vec<Target>, text: &str) -> Result<Vec<Target>, ExplainErr
     if ports.len() == 1 {
         return Ok(targets);
     }
+
     let mut list = String::new();
     for (port, proto) in ports {
         let _ = write!(
@@ -308,6 +323,7 @@ fn only_port(targets: Vec<Target>, text: &str) -> Result<Vec<Target>, ExplainErr
             if proto == PROTO_UDP { "/UDP" } else { "" }
         );
     }
+
     Err(ExplainError::Question(format!(
         "{text} has several ports: specify one of{list}"
     )))
@@ -329,12 +345,13 @@ fn number(port: &str, text: &str) -> Result<u16, ExplainError> {
     port.parse().map_err(|_| ExplainError::Question(wrong()))
 }
 
-/// `NAMESPACE/NAME[:PORT]` of a list of backends, without ` (external)` and ` (IPv6)`.
+/// Strips ` (external)` and ` (IPv6)` from the name of a backend list, which leaves
+/// `NAMESPACE/NAME[:PORT]`.
 pub fn port_name(list: &str) -> &str {
     list.split_once(" (").map_or(list, |(name, _)| name)
 }
 
-/// With the namespace `default` if there is none. Addresses stay as they are.
+/// Adds the namespace `default` to a name without one. Addresses stay as they are.
 pub fn full_name(name: &str) -> String {
     if name.contains('/') || name.parse::<IpAddr>().is_ok() {
         name.to_owned()
@@ -343,7 +360,7 @@ pub fn full_name(name: &str) -> String {
     }
 }
 
-/// `HOST/PROTOCOL`. A Service may be called `default/tcp`.
+/// Splits `HOST/PROTOCOL`. `default/tcp` is the name of a Service, and is not split.
 pub(crate) fn split_protocol(text: &str) -> (&str, Option<&str>) {
     let Some((host, last)) = text.rsplit_once('/') else {
         return (text, None);

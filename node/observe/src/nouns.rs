@@ -15,11 +15,11 @@ use crate::{read, v1};
 /// Parameters of a request.
 pub type Query = BTreeMap<String, String>;
 
-/// Default and longest interval for counting runs of programs.
-const SAMPLE: Duration = Duration::from_secs(1);
-const SAMPLE_MAX: Duration = Duration::from_secs(60);
+/// The default and the longest interval for sampling the run time of programs.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Destinations in [`v1::ConnectionStats::fullest`].
-const FULLEST: usize = 5;
+const FULLEST_MAX: usize = 5;
 
 /// The rows of a noun as JSON; `None` if it is unknown. `with_ifnames` as for
 /// [`crate::read::endpoints`].
@@ -73,15 +73,13 @@ pub fn get(
         "map-rows" => {
             let [map, service, search, offset] = ["map", "service", "search", "offset"]
                 .map(|name| query.get(name).map_or("", String::as_str));
-            json(&browse(
-                kernel,
-                &Selection {
-                    map,
-                    service,
-                    search,
-                    offset: offset.parse().unwrap_or(0),
-                },
-            )?)
+            let selection = Selection {
+                map,
+                service,
+                search,
+                offset: offset.parse().unwrap_or(0),
+            };
+            json(&browse(kernel, &selection)?)
         }
         "map-dump" => json(&MapCopies::of(kernel)?),
         "prog-stats" => {
@@ -89,7 +87,8 @@ pub fn get(
                 .get("interval_ms")
                 .and_then(|text| text.parse().ok())
                 .map(Duration::from_millis);
-            let rows = kernel.sample_programs(asked.unwrap_or(SAMPLE).min(SAMPLE_MAX))?;
+            let rows = kernel
+                .sample_programs(asked.unwrap_or(SAMPLE_INTERVAL).min(SAMPLE_INTERVAL_MAX))?;
             json(&program_rows(rows, with_ifnames))
         }
         _ => None,
@@ -109,6 +108,7 @@ pub(crate) fn entry(one: MapEntry) -> v1::Entry {
     }
 }
 
+/// The address and the port, as messages have them.
 fn parts(end: SocketAddr) -> (String, u32) {
     (end.ip().to_string(), u32::from(end.port()))
 }
@@ -201,7 +201,7 @@ fn connection_stats(kernel: &Inspector) -> Result<v1::ConnectionStats, Error> {
     let config = kernel.config()?;
     let mut counts = BTreeMap::<_, u32>::new();
     kernel.scan_connections(0, usize::MAX, |row| {
-        *counts.entry((row.kind, row.proto, row.state)).or_default() += 1
+        *counts.entry((row.kind, row.proto, row.state)).or_default() += 1;
     })?;
     let count = |((kind, proto, state), flows): ((&str, u8, &str), u32)| v1::ConnectionCount {
         kind: kind.to_owned(),
@@ -209,15 +209,17 @@ fn connection_stats(kernel: &Inspector) -> Result<v1::ConnectionStats, Error> {
         state: state.to_owned(),
         flows,
     };
+
     let ports = |one: &SnatPorts| v1::ConnectionPorts {
         destination: format!("{}/{}", one.destination, protocol(one.proto)),
         ports: one.used,
         ports_max: one.max,
     };
+
     let fullest = kernel
         .snat_ports()?
         .iter()
-        .take(FULLEST)
+        .take(FULLEST_MAX)
         .map(ports)
         .collect();
     Ok(v1::ConnectionStats {
@@ -274,6 +276,7 @@ fn config(kernel: &Inspector) -> Result<v1::Config, Error> {
             ip.to_string()
         }
     };
+
     Ok(v1::Config {
         node_ports: format!("{}-{}", config.node_port_min, config.node_port_max),
         nat_ports: format!("{}-{}", config.nat_port_min, config.nat_port_max),

@@ -175,6 +175,7 @@ pub(crate) fn program_rows(rows: Vec<ProgramRow>, with_ifnames: bool) -> Vec<v1:
 /// # Errors
 /// A map cannot be read.
 pub fn status(kernel: &Inspector) -> Result<v1::Status, Error> {
+    // The frontends of one Service port share a name, and count once.
     let names: std::collections::BTreeSet<String> = kernel
         .services_briefly()?
         .into_iter()
@@ -201,13 +202,16 @@ fn kernel_drops(kernel: &Inspector) -> Result<Vec<v1::Counter>, Error> {
         drop: true,
         ..v1::Counter::default()
     };
+
     let row = |(name, skep_abi::Counter { packets, bytes })| v1::Counter {
         packets,
         bytes,
         ..named(name)
     };
+
     Ok(match kernel.kernel_drops()? {
         KernelDrops::Traced(rows) => rows.into_iter().map(row).collect(),
+        // A placeholder row says why, because no rows would read as no drops.
         KernelDrops::Untraced(cause) => vec![v1::Counter {
             unavailable: cause.to_owned(),
             ..named("kernel")
@@ -251,7 +255,7 @@ fn service(mut row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
     }
 }
 
-/// `port` is that of all connections to the backend; `None` if they may have any.
+/// `port` is the destination port of all connections to the backend, or `None` if it varies.
 fn backend(port: Option<u16>, row: BackendRow, open: Option<&OpenConnections>) -> v1::Backend {
     let (state, reason) = match row.state {
         BackendState::Active => ("active", ""),
@@ -259,20 +263,20 @@ fn backend(port: Option<u16>, row: BackendRow, open: Option<&OpenConnections>) -
         BackendState::Ejected(reason) => ("ejected", reason.name()),
         BackendState::Terminating => ("terminating", ""),
     };
+
     let [first, last] = port
         .map_or([0, u16::MAX], |port| [port; 2])
         .map(|it| SocketAddr::new(row.address, it));
     let count = |all: &OpenConnections| {
-        Some(
-            all.get(&row.service_id)?
-                .range(first..=last)
-                .map(|(_, it)| it.all)
-                .sum::<u32>(),
-        )
+        let backends = all.get(&row.service_id)?.range(first..=last);
+        Some(backends.map(|(_, it)| it.all).sum::<u32>())
     };
+
+    // Only TCP connections are counted, so other protocols have no number rather than 0.
     let open = open
         .filter(|_| row.protocol == "TCP")
         .map(|all| count(all).unwrap_or(0));
+
     v1::Backend {
         row: row.row,
         service_id: row.service_id,
@@ -365,9 +369,11 @@ pub(crate) fn interface_name(index: u32) -> Option<String> {
         .and_then(|name| name.into_string().ok())
 }
 
-/// A cgroup's id is the inode number of its directory. A node's cgroup is directly below the root.
+/// The path of a cgroup, whose ID is the inode number of its directory. A node's cgroup is directly
+/// below the root.
 fn cgroup_path(id: u64) -> Option<String> {
     use std::os::unix::fs::MetadataExt as _;
+    // With hybrid cgroups, cgroup2 is mounted at `unified`.
     let roots = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(PathBuf::from);
     let root = roots
         .into_iter()
