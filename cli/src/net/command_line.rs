@@ -110,12 +110,14 @@ async fn answer(args: NetArgs) -> Result<ExitCode> {
                 .await?;
             let code = Box::pin(dispatch(&cx, &noun)).await?;
             let code = cx.exit_code(code);
+            // The terminal interfaces refresh themselves, and return when the user quits.
             if !args.watch || matches!(noun, Noun::Top(_) | Noun::Map(map::Map::Browse(_))) {
                 return anyhow::Ok(code);
             }
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
     };
+
     tokio::select! {
         _ = tokio::signal::ctrl_c(), if args.watch => Ok(ExitCode::SUCCESS),
         code = run => code,

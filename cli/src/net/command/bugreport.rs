@@ -42,6 +42,7 @@ pub(crate) async fn run(cx: &Context, file: Option<&Path>) -> Result<ExitCode> {
             .unwrap_or_default();
         name = directory(node);
     }
+
     let path = file.map_or_else(|| PathBuf::from(format!("{name}.tar")), Path::to_owned);
     let what = || format!("write {}", path.display());
     let file = File::options()
@@ -58,6 +59,7 @@ pub(crate) async fn run(cx: &Context, file: Option<&Path>) -> Result<ExitCode> {
         }
         files(source, cx.is_remote()).await
     };
+
     let mut answers = pin!(ask(&nodes, &read));
     while let Some((node, files)) = answers.next().await {
         let files = files.unwrap_or_else(|error| {
@@ -78,6 +80,7 @@ pub(crate) async fn run(cx: &Context, file: Option<&Path>) -> Result<ExitCode> {
                 .with_context(what)?;
         }
     }
+
     archive.finish().with_context(what)?;
     println!("{}", path.display());
     Ok(ExitCode::SUCCESS)
@@ -99,6 +102,7 @@ async fn files(source: &Source, is_remote: bool) -> Result<Vec<(String, String)>
         Ok(json) => files.push((format!("{name}.json"), json)),
         Err(error) => errors += &format!("{name}: {}\n", crate::describe(&error)),
     };
+
     let maps: Vec<v1::Map> = source.get("map", &[]).await.unwrap_or_default();
     // These names come from the node, and become file names.
     let maps = maps
@@ -108,6 +112,7 @@ async fn files(source: &Source, is_remote: bool) -> Result<Vec<(String, String)>
         .take(MAPS_MAX);
     let plain = NOUNS.split(' ').map(|noun| (noun, None));
     let traffic = TRAFFIC_BY.map(|by| ("traffic", Some(("by", by))));
+
     for (noun, query) in plain
         .chain(traffic)
         .chain(maps.map(|map| ("entries", Some(("map", map)))))
@@ -117,18 +122,21 @@ async fn files(source: &Source, is_remote: bool) -> Result<Vec<(String, String)>
             source.json(noun, query.as_slice()).await,
         );
     }
+
     let wanted = v1::WatchFlowsRequest {
         since_s: u32::MAX,
         verdict: VERDICTS.join(","),
         ..Default::default()
     };
+
     let flows = async {
-        anyhow::Ok(serde_json::to_string(
-            &history(source.watch_flows(wanted).await?).await?,
-        )?)
+        let events = history(source.watch_flows(wanted).await?).await?;
+        anyhow::Ok(serde_json::to_string(&events)?)
     };
+
     add("flows", flows.await);
     let mut about = format!("skep {}\n", env!("CARGO_PKG_VERSION"));
+    // This machine's kernel is the node's only if the node is local.
     if !is_remote && matches!(source, Source::Daemon(_) | Source::Pins(_)) {
         let system = nix::sys::utsname::uname().context("read the kernel's release")?;
         about += &format!(
@@ -137,6 +145,7 @@ async fn files(source: &Source, is_remote: bool) -> Result<Vec<(String, String)>
             system.version().display()
         );
     }
+
     files.extend([
         ("about.txt".to_owned(), about),
         ("errors.txt".to_owned(), errors),

@@ -55,6 +55,7 @@ pub(crate) struct CaptureArgs {
 /// # Errors
 /// The node is not this machine's, has no such pod or Service, or has another capture.
 pub(crate) async fn run(source: &Source, filter: &Filter, args: &CaptureArgs) -> Result<ExitCode> {
+    // A reader such as `tshark -c` that closes the pipe has ended the capture normally.
     let is_closed = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
     match capture(source, filter, args).await {
         Err(error) if !error.root_cause().downcast_ref().is_some_and(is_closed) => Err(error),
@@ -85,12 +86,14 @@ async fn capture(source: &Source, filter: &Filter, args: &CaptureArgs) -> Result
             &opened
         }
     };
+
     let found = ends(kernel, filter)?;
     if let Some(pod) = filter.pod.as_ref().filter(|_| found.is_empty()) {
         bail!(
             "this node has no pod {pod} with an address of its own: see `skep net endpoint list`, or use --address"
         );
     }
+
     ensure!(
         !found.is_empty(),
         "this node has no Service {}",
@@ -104,13 +107,15 @@ async fn capture(source: &Source, filter: &Filter, args: &CaptureArgs) -> Result
         interfaces: Vec::new(),
         snaplen: args.snaplen,
     };
+
     capture.renew(&found)?;
     eprintln!("Capturing. Press Ctrl-C to stop.");
     let mut count = 0;
     let mut renewed = Instant::now();
-    let most = args.count.unwrap_or(u64::MAX);
+    let count_max = args.count.unwrap_or(u64::MAX);
     let mut is_last = false;
-    while count < most && !is_last {
+
+    while count < count_max && !is_last {
         is_last = tokio::select! {
             _ = interrupt.recv() => true,
             _ = terminate.recv() => true,
@@ -118,7 +123,7 @@ async fn capture(source: &Source, filter: &Filter, args: &CaptureArgs) -> Result
         };
         // Under a flood, the buffer is never empty.
         let began = Instant::now();
-        while count < most
+        while count < count_max
             && began.elapsed() < REFRESH_INTERVAL
             && let Some(packet) = capture.next_packet()
         {
@@ -131,6 +136,7 @@ async fn capture(source: &Source, filter: &Filter, args: &CaptureArgs) -> Result
             capture.renew(&ends(kernel, filter)?)?;
         }
     }
+
     eprintln!(
         "{count} packets captured, {} lost because the buffer was full.",
         capture.lost()
@@ -152,6 +158,7 @@ fn ends(kernel: &Inspector, filter: &Filter) -> Result<Vec<SocketAddr>> {
                 .map(|row| any_port(row.address)),
         );
     }
+
     if let Some(service) = &filter.service {
         let own = kernel.node_addresses()?;
         for row in kernel
@@ -183,6 +190,7 @@ fn output(args: &CaptureArgs) -> Result<BufWriter<Box<dyn Write>>> {
         );
         return Ok(BufWriter::new(Box::new(io::stdout())));
     };
+
     // Packets may contain secrets.
     let file = File::options()
         .write(true)
@@ -191,6 +199,7 @@ fn output(args: &CaptureArgs) -> Result<BufWriter<Box<dyn Write>>> {
         .mode(0o600)
         .open(path)
         .and_then(|file| {
+            // `mode` applies only to a new file. A device or a FIFO keeps its permissions.
             if file.metadata()?.is_file() {
                 file.set_permissions(Permissions::from_mode(0o600))?;
             }
@@ -219,6 +228,8 @@ impl Pcapng {
         } = packet;
         let known = self.interfaces.iter().position(|known| *known == ifindex);
         let interface_id = u32::try_from(known.unwrap_or(self.interfaces.len()))?;
+
+        // pcapng requires an interface's description before its first packet.
         if known.is_none() {
             let pod = kernel
                 .endpoints()?
@@ -236,6 +247,7 @@ impl Pcapng {
                 .context("write the capture")?;
             self.interfaces.push(ifindex);
         }
+
         let options = vec![EnhancedPacketOption::Common(CommonOption::Comment(
             comment.into(),
         ))];
@@ -248,6 +260,7 @@ impl Pcapng {
             data,
             options,
         };
+
         self.writer
             .write_pcapng_block(block)
             .map(drop)

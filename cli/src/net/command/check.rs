@@ -85,6 +85,7 @@ pub(crate) async fn run(cx: &Context, args: &CheckArgs) -> Result<ExitCode> {
             "no namespace {name}: see kubectl get namespaces"
         );
     }
+
     let lister = Lister::new(&client, namespace, None);
     let mut failures = lister
         .list(&[&Kind::CHECKED[..], &Kind::BACKENDS[..]].concat())
@@ -97,6 +98,7 @@ pub(crate) async fn run(cx: &Context, args: &CheckArgs) -> Result<ExitCode> {
         };
         bail!("list services: {}{hint}", crate::describe(error));
     }
+
     let referenced = lister.cluster.lock().await.referenced();
     failures.extend(lister.list(&referenced).await);
     let cluster = lister.cluster.into_inner();
@@ -118,12 +120,14 @@ pub(crate) async fn run(cx: &Context, args: &CheckArgs) -> Result<ExitCode> {
             .map_or(Ok(()), |(_, error)| Err(error))
             .context("apply the selector")?;
     }
+
     let labeled = labeled.cluster.into_inner();
     let mut names = if cx.selector().is_some() {
         labeled.names()
     } else {
         cluster.names()
     };
+
     names.retain(|(kind, ..)| namespace.is_none() || kind.is_namespaced());
     if let Some((namespace, name)) = &target {
         names.retain(|it| it.0 == Kind::Service && it.2 == name);
@@ -132,6 +136,7 @@ pub(crate) async fn run(cx: &Context, args: &CheckArgs) -> Result<ExitCode> {
             "no Service {namespace}/{name}: see kubectl get services -n {namespace}"
         );
     }
+
     let is_chosen = |it: &&Finding| {
         it.reason == "NotChecked"
             || names.contains(&(it.kind, it.namespace.as_str(), it.name.as_str()))
@@ -169,6 +174,7 @@ pub(crate) async fn why_no_backend(client: &Client, namespace: &str, service: &s
             "the API server did not answer in time: see skep net check {namespace}/{service}"
         ))];
     };
+
     let findings = lister.cluster.into_inner().check(jiff::Timestamp::now());
     let own = findings
         .iter()
@@ -228,6 +234,7 @@ impl<'a> Lister<'a> {
             });
         let mut params = ListParams::default().limit(PAGE_LEN);
         params.label_selector = self.selector.map(str::to_owned);
+
         for _ in 0..LIST_PAGES_MAX {
             let request = if kind.is_metadata_only() {
                 resource.list_metadata(&params)
@@ -341,6 +348,7 @@ fn report(findings: &[&Finding], checked: usize, scope: &str) -> Text {
             plural(warnings, "warning")
         ),
     };
+
     Text::Plain(format!(
         "{}Checked {} in {scope}: {result}.",
         String::from_iter(paragraphs),

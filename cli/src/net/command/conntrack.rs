@@ -102,10 +102,12 @@ async fn list(cx: &Context, noun: &str) -> Result<ExitCode> {
         is_large.set(is_large.get() || first.next.is_some());
         Ok(first.rows)
     };
+
     let small = cx.collect(read).await?;
     if !is_large.get() {
         return cx.show(&small, flows);
     }
+
     for (node, source) in cx.sources().await? {
         match print_pages(
             cx,
@@ -139,6 +141,7 @@ async fn print_pages(
         .then_some(("table", if cx.out.is_wide() { "wide" } else { "true" }));
     let mut next = Some(0u32);
     node.map(|node| pages.heading(node)).transpose()?;
+
     while let Some(position) = next {
         let text = position.to_string();
         let query: Vec<_> = table

@@ -113,9 +113,11 @@ pub(crate) async fn run(cx: &Context, args: &DiffArgs) -> Result<ExitCode> {
         .collect();
     let mut changes = Vec::new();
     match (first.len(), second.len()) {
+        // Two different nodes.
         (1, 1) if pairs.is_empty() => {
             pairs.extend(first.values().zip(second.values()).map(|(a, b)| ("", a, b)));
         }
+        // One node is compared with its entry in a cluster, whose other nodes are not missing.
         (1, _) | (_, 1) => {}
         _ => {
             let [a, b] = [&first, &second].map(|side| {
@@ -126,11 +128,13 @@ pub(crate) async fn run(cx: &Context, args: &DiffArgs) -> Result<ExitCode> {
             changes = compare("", "node", &a, &b);
         }
     }
+
     ensure!(
         !pairs.is_empty(),
         "the two sides have no node in common: name two nodes"
     );
     let mut is_compared = false;
+
     for (node, a, b) in pairs {
         for table in SHARED
             .iter()
@@ -153,6 +157,7 @@ pub(crate) async fn run(cx: &Context, args: &DiffArgs) -> Result<ExitCode> {
             is_compared = true;
         }
     }
+
     ensure!(is_compared, "no node could be compared");
     let changes = cx.out.sorted(changes)?;
     cx.out.print(&changes, || text(&changes))?;
@@ -304,6 +309,7 @@ fn text(changes: &[Change]) -> Text {
     } else {
         "NODE"
     };
+
     let row = |it: &Change| {
         let cells: [&str; 6] = [
             &it.node,
@@ -315,6 +321,7 @@ fn text(changes: &[Change]) -> Text {
         ];
         cells.map(or_dash).to_vec()
     };
+
     table(
         &[node, "TABLE", "KEY", "FIELD", "FIRST", "SECOND"],
         changes.iter().map(row),

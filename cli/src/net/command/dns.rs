@@ -198,6 +198,7 @@ async fn stats(cx: &Context, scope: &[(&str, &str)], by: By) -> Result<ExitCode>
         By::Code => "CODE",
         By::Latency => "LATENCY",
     };
+
     if matches!(by, By::Code | By::Latency) {
         let rows = cx
             .out
@@ -213,6 +214,7 @@ async fn stats(cx: &Context, scope: &[(&str, &str)], by: By) -> Result<ExitCode>
             table(&[title, "QUERIES", "SHARE"], rows.iter().map(row))
         });
     }
+
     let rows = cx.out.sorted(groups)?;
     let row = |Group { name, counts }: &Group| {
         [
@@ -224,6 +226,7 @@ async fn stats(cx: &Context, scope: &[(&str, &str)], by: By) -> Result<ExitCode>
         .chain(cells(counts))
         .collect::<Vec<_>>()
     };
+
     let columns = [
         title,
         "QUERIES",
@@ -263,6 +266,7 @@ fn group(rows: impl Iterator<Item = Total>, by: By) -> Vec<Group> {
         };
         sums.entry(name.to_owned()).or_default().add(&row.counts);
     }
+
     let mut groups: Vec<_> = sums
         .into_iter()
         .map(|(name, counts)| Group { name, counts })
@@ -300,6 +304,7 @@ async fn queries(cx: &Context, scope: &[(&str, &str)], args: &QueriesArgs) -> Re
             source.get::<Vec<Query>>("dns-queries", scope).await?,
         ))
     };
+
     let nodes = cx.each(read).await?;
     if !is_live {
         let lines = nodes
@@ -307,6 +312,7 @@ async fn queries(cx: &Context, scope: &[(&str, &str)], args: &QueriesArgs) -> Re
             .flat_map(|(node, (_, rows))| rows.iter().map(move |query| Line { node, query }));
         return print(cx, args, lines.collect()).map(|_| ExitCode::SUCCESS);
     }
+
     let followed = nodes.into_iter().map(|(node, (source, rows))| {
         let mut position = Position::default();
         position.advance(&rows);
@@ -374,6 +380,7 @@ impl Position {
                 .unwrap_or(0);
             (row, row.number.saturating_sub(last).saturating_sub(1))
         };
+
         rows.iter()
             .map(gap)
             .filter(|(_, missed)| *missed > 0)
@@ -391,6 +398,7 @@ fn print(cx: &Context, args: &QueriesArgs, mut lines: Vec<Line<'_>>) -> Result<b
     let has_code = |it: &str| {
         args.code.is_empty() || args.code.iter().any(|code| code.eq_ignore_ascii_case(it))
     };
+
     lines.retain(|line| {
         line.query.answer.domain.contains(&domain) && has_code(&line.query.answer.code)
     });
@@ -432,6 +440,7 @@ fn upstreams_table(rows: &[Upstream]) -> Text {
             .chain(cells(&it.responses))
             .collect::<Vec<_>>()
     };
+
     let columns = [
         "SERVER",
         "DOMAINS",
@@ -465,6 +474,7 @@ fn cache_table(rows: &[Cached]) -> Text {
             addresses(answer),
         ]
     };
+
     table(
         &["NAMESPACE", "NAME", "TYPE", "CODE", "TTL", "ADDRESSES"],
         rows.iter().map(row),

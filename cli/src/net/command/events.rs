@@ -106,6 +106,7 @@ fn compare(node: &str, previous: &Entries, now: &Entries) -> Vec<Event> {
         key: key.clone(),
         value: value.clone(),
     };
+
     let removed = previous
         .iter()
         .filter(|(key, _)| !now.contains_key(*key))

@@ -71,12 +71,14 @@ pub(crate) async fn run(cx: &Context, args: &ExplainArgs) -> Result<ExitCode> {
         address: args.resolve,
         without_socket: args.without_socket,
     };
+
     let mut client = Client::find(cx, &args.source).await?;
     let mut to = destination::find(cx, &client, &args.destination, options).await?;
     client.enter_at(cx, to.address).await?;
     if args.live && to.failure.is_none() {
         return live::follow(cx, &client, &to).await;
     }
+
     let (legs, onward) = simulate(cx, &client, &to, args.without_socket).await?;
     let legs = Vec::from_iter(
         to.failure

@@ -51,12 +51,14 @@ pub(crate) async fn run(cx: &Context, args: &FlowsArgs) -> Result<ExitCode> {
         since_s: args.since.unwrap_or(0),
         ..out.flows(&args.verdict)
     };
+
     let watch = async |source: &Source| {
         anyhow::Ok(selected(
             source.watch_flows(wanted.clone()).await?,
             out.filter(),
         ))
     };
+
     if args.since.is_some() {
         let nodes = cx
             .each(async |source| history(watch(source).await?).await)
@@ -67,6 +69,7 @@ pub(crate) async fn run(cx: &Context, args: &FlowsArgs) -> Result<ExitCode> {
             .lines(&out.sorted(events)?, |event| line(event, cx.is_cluster()))
             .map(|_| ExitCode::SUCCESS);
     }
+
     ensure!(
         !out.is_sorted(),
         "a stream cannot be sorted: add --since, or omit --sort-by"

@@ -77,6 +77,7 @@ pub(crate) async fn run(cx: &Context) -> Result<ExitCode> {
         nodes: nodes.into_values().collect(),
         findings: findings.into_sorted(),
     };
+
     cx.out.print(&report, || text(&report, cx.out.is_wide()))?;
     Ok(ExitCode::from(u8::from(
         report
@@ -109,6 +110,7 @@ async fn observe_nodes(
         "no node reports: install the chart skep-network in mode observe (docs/getting-started/existing-clusters.md)"
     );
     let mut rows = BTreeMap::new();
+
     for (name, answer) in cx
         .each(async |source| Ok(source.get::<Preflight>("preflight", &[]).await))
         .await?
@@ -196,6 +198,7 @@ fn text(report: &Report, is_wide: bool) -> Text {
             count(proxy.map(|it| &it.min_sync_period)),
         ]
     };
+
     let columns = [
         "NODE",
         "FIT",
@@ -214,6 +217,7 @@ fn text(report: &Report, is_wide: bool) -> Text {
             .trim_end()
             .to_owned(),
     ];
+
     for Finding {
         severity,
         reason,
@@ -238,6 +242,7 @@ fn text(report: &Report, is_wide: bool) -> Text {
         );
         parts.push(format!("{}\n  {}", printable(&head), printable(message)));
     }
+
     parts.push(
         "In every cluster, Skep serves no cluster IP to outside clients. See \
          docs/getting-started/migrate.md for all differences."

@@ -63,6 +63,7 @@ pub(crate) async fn preview(cx: &Context, args: &PreviewArgs) -> Result<ExitCode
             );
         }
     }
+
     let request = http::Request::post(format!("/{PREFIX}/preview/{}", args.scope.since));
     let Preview {
         denied,
@@ -105,6 +106,7 @@ pub(crate) async fn suggest(cx: &Context, args: &SuggestArgs) -> Result<ExitCode
             .filter_map(|it| serde_saphyr::to_string(it).ok());
         Text::Plain(each.collect::<Vec<_>>().join("---\n"))
     };
+
     cx.out.one(
         &json!({"apiVersion": "v1", "kind": "List", "items": policies}),
         documents,
@@ -118,6 +120,7 @@ pub(crate) fn read(file: &Path) -> Result<Vec<Value>> {
     } else {
         std::fs::read_to_string(file)?
     };
+
     let documents: Vec<Value> = serde_saphyr::from_multiple(&text)?;
     let objects = |document: Value| {
         document["items"]
@@ -125,6 +128,7 @@ pub(crate) fn read(file: &Path) -> Result<Vec<Value>> {
             .cloned()
             .unwrap_or_else(|| vec![document])
     };
+
     Ok(documents
         .into_iter()
         .filter(|document| !document.is_null())
@@ -157,6 +161,7 @@ async fn admit(client: &Client, namespace: &str, object: Value) -> Result<Dynami
             "{other} {name} is not a NetworkPolicy, a ClusterNetworkPolicy or a NodeNetworkPolicy"
         ),
     };
+
     object.metadata.managed_fields = None;
     let params = PatchParams::apply(PREVIEW_MANAGER)
         .force()
@@ -171,6 +176,7 @@ async fn admit(client: &Client, namespace: &str, object: Value) -> Result<Dynami
             error => error.into(),
         })
         .with_context(what)?;
+
     // An apply keeps the rules that another manager owns, but the file is the whole policy.
     if let Some(spec) = admitted.data["spec"].as_object_mut() {
         spec.retain(|field, _| {
@@ -203,6 +209,7 @@ fn denied_table(rows: &[Denied]) -> Text {
             seen,
         ]
     };
+
     table(
         &["SOURCE", "DESTINATION", "PORT", "DENIED AT", "SEEN"],
         rows.iter().map(row),

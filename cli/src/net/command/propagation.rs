@@ -85,12 +85,14 @@ pub(crate) async fn wait(cx: &Context, args: &WaitArgs) -> Result<ExitCode> {
         Kind::ClusterPolicy | Kind::NodePolicy => target.to_owned(),
         Kind::Service | Kind::Policy => full_name(cx, target)?,
     };
+
     let (kind, resource) = match kind {
         Kind::Service => ("Service", "services"),
         Kind::Policy => ("NetworkPolicy", "networkpolicies"),
         Kind::ClusterPolicy => ("ClusterNetworkPolicy", "clusternetworkpolicies"),
         Kind::NodePolicy => ("NodeNetworkPolicy", "nodenetworkpolicies"),
     };
+
     loop {
         let waited: Wait = get(&client, &format!("wait/{resource}/{name}")).await?;
         ensure!(
@@ -160,6 +162,7 @@ fn history_table(entries: &[HistoryEntry]) -> Text {
             entry.change.escape_debug().to_string(),
         ]
     };
+
     table(
         &["REVISION", "TIME", "OBJECT", "MANAGER", "CHANGE"],
         entries.iter().map(row),

@@ -31,6 +31,7 @@ pub(crate) async fn drops(cx: &Context) -> Result<ExitCode> {
             "skep: showing all namespaces: see skep net flows --since 1h --verdict dropped -n {namespace}"
         );
     }
+
     let read = async |source: &Source| {
         let mut rows: Vec<v1::Counter> = source.get("drops", &[]).await?;
         rows.sort_by_key(|row| std::cmp::Reverse(row.packets));

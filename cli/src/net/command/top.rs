@@ -86,6 +86,7 @@ pub(crate) async fn browse(cx: &Context, args: &BrowseArgs) -> Result<ExitCode> 
     let Some(target) = args.target.as_deref() else {
         return show(cx, View::default()).await;
     };
+
     let (map, service) = match cx.object(target) {
         Some(object) => {
             ensure!(
@@ -99,6 +100,7 @@ pub(crate) async fn browse(cx: &Context, args: &BrowseArgs) -> Result<ExitCode> 
         }
         None => ("SVC", cx.qualify(target)),
     };
+
     show(
         cx,
         View {
@@ -121,6 +123,7 @@ async fn show(cx: &Context, mut view: View) -> Result<ExitCode> {
         sources.iter().map(|(name, _)| name.clone()).collect(),
     );
     let mut sheets = feed(cx, &sources, view.clone());
+
     // Query before switching screens, so that an error stays readable.
     state
         .screen
@@ -137,11 +140,13 @@ async fn show(cx: &Context, mut view: View) -> Result<ExitCode> {
         signals
             .push(futures::stream::poll_fn(move |task| signal.poll_recv(task)).map(move |()| kind));
     }
+
     let mut terminal = Terminal(ManuallyDrop::new(
         ratatui::try_init().context("set up the terminal")?,
     ));
     let (sender, mut events) = mpsc::channel(16);
     std::thread::spawn(move || while sender.blocking_send(event::read()).is_ok() {});
+
     loop {
         if events.is_empty() {
             terminal

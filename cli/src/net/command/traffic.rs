@@ -29,6 +29,7 @@ pub(crate) async fn run(cx: &Context, args: &TrafficArgs) -> Result<ExitCode> {
         by != "zone" || cx.selector().is_none(),
         "zones have no labels: use -n, or --by workload"
     );
+
     // The rows of zones have no namespace to filter by.
     let namespace = cx.namespace().filter(|_| by == "zone");
     // A node only sends the rows with the most bytes, so it must filter first.
@@ -77,6 +78,7 @@ fn text(by: &str, rows: &[TrafficRow]) -> Text {
             "SERVICE",
         ],
     };
+
     let columns = [names, &["SENT", "RECEIVED", "RTT"]].concat();
     let cell = |row: &TrafficRow, column: &str| match column {
         "SERVICE" => or_dash(&row.service),
@@ -94,6 +96,7 @@ fn text(by: &str, rows: &[TrafficRow]) -> Text {
             |us| format!("{:.2} ms", f64::from(us) / 1e3),
         ),
     };
+
     table(
         &columns,
         rows.iter()

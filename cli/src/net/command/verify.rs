@@ -25,6 +25,7 @@ pub(crate) async fn run(cx: &Context, repair: bool, yes: bool) -> Result<ExitCod
         differences = cx.source().await?.repair().await?;
         cx.out.rows(&differences, ebpf::differences)?;
     }
+
     Ok(if differences.is_empty() {
         ExitCode::SUCCESS
     } else {

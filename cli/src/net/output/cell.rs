@@ -1,5 +1,6 @@
 //! Formats single values for the cells of tables.
 
+/// The text, or `-` if it is empty, so that no cell is blank.
 pub(crate) fn or_dash(text: &str) -> String {
     if text.is_empty() {
         "-".to_owned()
@@ -8,6 +9,7 @@ pub(crate) fn or_dash(text: &str) -> String {
     }
 }
 
+/// The number, or `-` for 0, which stands for a feature that is off.
 pub(crate) fn or_zero(number: u32) -> String {
     if number == 0 {
         "-".to_owned()

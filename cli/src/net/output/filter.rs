@@ -109,6 +109,7 @@ impl Filter {
                 field.ends_with("port")
             }),
         ];
+
         for (name, is_given, fits) in filters {
             let applies = !is_given || rows.is_empty() || rows.iter().any(|row| any(row, fits));
             ensure!(
@@ -120,23 +121,39 @@ impl Filter {
     }
 
     pub(crate) fn matches(&self, row: &Value) -> bool {
-        let is = |wanted: bool, found: &dyn Fn(&str, &Value) -> bool| !wanted || any(row, found);
-        let service = self.service.as_deref().unwrap_or_default();
-        is(self.service.is_some(), &|field, value| {
-            SERVICE_FIELDS.contains(&field)
-                && value.as_str().is_some_and(|it| is_service(it, service))
-        }) && is(self.pod.is_some(), &|field, value| {
-            let Some((name, pod)) = value.as_str().zip(self.pod.as_deref()) else {
-                return false;
-            };
-            (POD_FIELDS.contains(&field) && name == pod)
-                || (WORKLOAD_FIELDS.contains(&field) && is_workload(name, pod))
-        }) && is(self.address.is_some(), &|_, value| {
-            self.address
-                .is_some_and(|address| value.as_str().is_some_and(|it| is_address(it, address)))
-        }) && is(self.port.is_some(), &|field, value| {
-            field.ends_with("port") && value.as_u64() == self.port.map(u64::from)
-        }) && self.selects(row)
+        let has_service = |service: &str| {
+            any(row, &|field, value| {
+                SERVICE_FIELDS.contains(&field)
+                    && value.as_str().is_some_and(|it| is_service(it, service))
+            })
+        };
+
+        let has_pod = |pod: &str| {
+            any(row, &|field, value| {
+                value.as_str().is_some_and(|name| {
+                    (POD_FIELDS.contains(&field) && name == pod)
+                        || (WORKLOAD_FIELDS.contains(&field) && is_workload(name, pod))
+                })
+            })
+        };
+
+        let has_address = |address| {
+            any(row, &|_, value| {
+                value.as_str().is_some_and(|it| is_address(it, address))
+            })
+        };
+
+        let has_port = |port: u16| {
+            any(row, &|field, value| {
+                field.ends_with("port") && value.as_u64() == Some(port.into())
+            })
+        };
+
+        self.service.as_deref().is_none_or(has_service)
+            && self.pod.as_deref().is_none_or(has_pod)
+            && self.address.is_none_or(has_address)
+            && self.port.is_none_or(has_port)
+            && self.selects(row)
     }
 }
 

@@ -16,7 +16,8 @@ const NAMES_SHOWN: usize = 3;
 /// The columns of [`Row::LOCAL`] fields.
 const LOCAL_COLUMNS: [&str; 2] = ["ID", "ROW"];
 
-/// A row of a noun. Two rows are equal if all fields are that are not named here, at any depth.
+/// A row of a noun. Two rows are merged if they agree in all fields that are not named here, at any
+/// depth.
 pub(crate) trait Row: Serialize + DeserializeOwned + Clone {
     /// Fields that only have a meaning on their node. They are left out.
     const LOCAL: &[&str] = &[];
@@ -65,6 +66,7 @@ impl Merger {
             normalize::<T>(&mut row);
             let (merged, nodes) = self.rows.entry(key::<T>(&row)).or_default();
             combine::<T>(merged, row, false);
+            // One node may report several rows with the same key.
             if nodes.last() != Some(&index) {
                 nodes.push(index);
             }
@@ -88,10 +90,12 @@ impl Merger {
                 nodes: Names::clone(nodes),
             }
         };
+
         let mut rows: Vec<MergedRow> = self.rows.into_values().map(row).collect();
         if let Some(field) = T::RANK {
             rows.sort_by(|a, b| compare(&b.fields[field], &a.fields[field]));
         }
+
         self.nodes.sort();
         Merged {
             rows,
@@ -151,12 +155,14 @@ impl Merged {
         }
     }
 
+    /// Describes a set of nodes in the shortest way, such as `all but worker-2`.
     fn label(&self, nodes: &[String], wide: bool) -> String {
         let all = if self.is_partial {
             "all that answered"
         } else {
             "all"
         };
+
         match self.nodes.len().saturating_sub(nodes.len()) {
             _ if wide || nodes.len() == 1 => nodes.join(","),
             0 => all.to_owned(),
@@ -246,6 +252,8 @@ fn combine<T: Row>(merged: &mut Value, new: Value, is_summed: bool) {
                 }
             };
         }
+        // Compared fields are equal, and null is less than any value. So this also takes over the
+        // first row.
         (merged, new) => {
             if compare(merged, &new) == Ordering::Less {
                 *merged = new;

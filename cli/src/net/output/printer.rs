@@ -82,6 +82,7 @@ impl Pages<'_> {
         }
         let is_started = std::mem::replace(&mut self.is_started, true);
         let text = match self.out.format {
+            // Each page drops its brackets, so that all pages form one array.
             Format::Json => {
                 let array = serde_json::to_string_pretty(rows).context("encode as JSON")?;
                 format!(
@@ -91,6 +92,7 @@ impl Pages<'_> {
                 )
             }
             Format::Yaml => yaml(&rows)?,
+            // Only the first page has the header.
             _ => table()
                 .render(self.out.is_wide())
                 .split_inclusive('\n')
@@ -196,10 +198,12 @@ impl Printer {
             return Ok(rows.into_iter().collect());
         };
         let mut keyed = Vec::new();
+
         for row in rows {
             let value = with_metadata(serde_json::to_value(&row).context("encode as JSON")?);
             keyed.push((path.find(&value).first().copied().cloned(), row));
         }
+
         if let Some((_, first)) = keyed.first() {
             let first = serde_json::to_value(first).context("encode as JSON")?;
             let fields = Vec::from_iter(
@@ -216,6 +220,7 @@ impl Printer {
                 fields.join(", ")
             );
         }
+
         keyed.sort_by(|a, b| {
             compare(
                 a.0.as_ref().unwrap_or(&Value::Null),
@@ -290,6 +295,8 @@ impl Printer {
                 template.render(&serde_json::to_value(value).context("encode as JSON")?)
             }
         };
+
+        // `--watch` prints only what differs from the previous output.
         if let Some(last) = &self.last {
             if *last.borrow() == text {
                 return Ok(ExitCode::SUCCESS);
@@ -299,6 +306,7 @@ impl Printer {
             }
             last.replace(text.clone());
         }
+
         write(text.trim_end())?;
         Ok(ExitCode::SUCCESS)
     }

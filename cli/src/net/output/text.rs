@@ -19,6 +19,7 @@ impl Text {
             Text::Plain(text) => return printable_lines(&text),
             Text::Table(columns, rows) => (columns, rows),
         };
+
         let shown: Vec<usize> = (0..columns.len())
             .filter(|&at| wide || columns.get(at).is_some_and(|name| !name.starts_with('+')))
             .collect();
@@ -29,6 +30,7 @@ impl Text {
                 .map(|cell| printable(cell))
                 .collect()
         };
+
         let header = shown
             .iter()
             .filter_map(|&at| columns.get(at))
@@ -43,6 +45,7 @@ impl Text {
                 .map(|cell| cell.chars().count())
                 .max()
         };
+
         let widths: Vec<usize> = (0..shown.len())
             .map(|at| width(at).unwrap_or(0).clamp(1, WIDTH_MAX))
             .collect();

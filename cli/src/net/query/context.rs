@@ -184,6 +184,7 @@ impl Context {
         if self.place.namespace.is_some() || !(self.place.cluster || self.place.node.is_some()) {
             return self.place.namespace.as_deref();
         }
+        // Without a kubeconfig there is no default namespace, which is not an error here.
         self.client().ok()?;
         self.client
             .get()
@@ -296,12 +297,16 @@ impl Context {
                 format!("the archive has no node {name}: `skep net status` lists its nodes")
             });
         }
+
+        // With the chart, the kubelets are not Skep's, and the daemons are reached through their
+        // pods.
         let mut daemons = self.chart.nodes(&self.client()?).await?;
         if !daemons.is_empty() {
             return daemons
                 .remove(name)
                 .with_context(|| format!("node {name} has no pod of the DaemonSet skep-network"));
         }
+
         Ok(Source::Remote(RemoteNode::new(
             self.client()?,
             name,
@@ -324,11 +329,14 @@ impl Context {
             }
             return Ok(daemons.into_iter().collect());
         }
+
         let tenant = self.tenant("").await?;
         let names = match (&tenant, selector) {
+            // A tenant may not list nodes.
             (Some(namespace), None) => tenant::node_names(&client, namespace).await?,
             _ => api::node_names(&client, selector).await?,
         };
+
         Ok(names
             .into_iter()
             .map(|name| {
@@ -352,6 +360,8 @@ impl Context {
                 source,
             )]);
         }
+
+        // If no client could be built, the user may have meant a local node.
         let nodes = self
             .all_nodes()
             .await
@@ -397,9 +407,11 @@ impl Context {
     ) -> Result<()> {
         let sources = self.sources().await?;
         let timeout = timeout_or(NODE_TIMEOUT);
+        // The error of a single chosen node is the command's error, not a missing answer.
         if let ([(node, source)], false) = (sources.as_slice(), self.is_cluster()) {
             return take(node.clone(), read(source).await?);
         }
+
         let timed = async |source: &Source| match tokio::time::timeout(timeout, read(source)).await
         {
             Ok(answer) => answer,
@@ -407,6 +419,7 @@ impl Context {
                 "timed out after {timeout:?}: see --request-timeout"
             )),
         };
+
         let mut answers = pin!(ask(&sources, &timed));
         let mut failed = Vec::new();
         while let Some((node, answer)) = answers.next().await {
@@ -415,13 +428,15 @@ impl Context {
                 Err(error) => failed.push((node, error)),
             }
         }
+
         failed.sort_by(|a, b| a.0.cmp(&b.0));
         if let Some((_, error)) = failed.first().filter(|_| failed.len() == sources.len()) {
             bail!("failed on every node: {}", crate::describe(error));
         }
-        failed
-            .iter()
-            .for_each(|(node, error)| self.report_missing(node, error));
+
+        for (node, error) in &failed {
+            self.report_missing(node, error);
+        }
         Ok(())
     }
 
@@ -497,6 +512,7 @@ impl Context {
                 merged: None,
             });
         }
+
         let mut merger = Merger::default();
         self.for_each(read, |node, rows| merger.add(node, &rows))
             .await?;

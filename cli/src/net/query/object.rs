@@ -53,6 +53,7 @@ impl Object {
             "job" => Kind::Job,
             _ => return None,
         };
+
         let (namespace, name) = rest.split_once('/').unwrap_or((namespace, rest));
         let [namespace, name, suffix] = [namespace, name, suffix].map(str::to_owned);
         (is_name(&namespace) && is_name(&name)).then_some(Self {
@@ -86,19 +87,25 @@ impl Object {
             Kind::Job => "batch",
             _ => "apps",
         };
+
         let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, "v1", &kind));
         let api = Api::<DynamicObject>::namespaced_with(client.clone(), &self.namespace, &resource);
         let mut selector =
             answered(api.get(&self.name)).await.with_context(what)?.data["spec"]["selector"]
                 .clone();
+
+        // A Service's selector is a plain map of labels.
         if self.kind == Kind::Service {
             selector = serde_json::json!({"matchLabels": selector});
         }
+
         let selector =
             Selector::try_from(serde_json::from_value::<LabelSelector>(selector)?)?.to_string();
+        // An empty selector would list all pods, but a Service without one selects none.
         if selector.is_empty() {
             return Ok(Vec::new());
         }
+
         let mut pods: Vec<Pod> = list(client, Some(&self.namespace), &selector).await?;
         pods.retain(|pod| !has_finished(pod));
         pods.sort_by_key(|pod| !is_ready(pod));

@@ -47,15 +47,21 @@ impl Context {
         );
         self.selects_nodes = subject == Subject::Nodes;
         let mut target = target.map(str::to_owned);
+
         // An argument with a namespace of its own overrides the default.
         let names_namespace = [&target, &filter.service, &filter.pod]
             .into_iter()
             .flatten()
             .any(|it| it.contains('/'));
-        [&target, &filter.pod, &filter.service]
+
+        for argument in [&target, &filter.pod, &filter.service]
             .into_iter()
             .flatten()
-            .for_each(|it| self.note_namespace(it));
+        {
+            self.note_namespace(argument);
+        }
+
+        // A flag that names a workload becomes a selection, because no row has that name.
         let mut selections = Vec::new();
         for (flag, kind) in [
             (&mut filter.service, Kind::Service),
@@ -70,6 +76,7 @@ impl Context {
                 None => *flag = Some(self.qualify(&text)),
             }
         }
+
         if let Some(object) = target.as_deref().and_then(|text| self.object(text)) {
             let is_in_rows = object.kind == Kind::Service
                 && matches!(subject, Subject::Services | Subject::Addresses);
@@ -78,6 +85,7 @@ impl Context {
                 selections.push(self.select_object(&object, subject).await?);
             }
         }
+
         match (
             subject,
             self.selector(),
@@ -95,18 +103,14 @@ impl Context {
                 });
             }
             (_, Some(selector), namespace) => {
-                selections.push(
-                    self.select_pods(
-                        &list::<Pod>(&self.client()?, namespace, selector).await?,
-                        subject,
-                    )
-                    .await?,
-                );
+                let pods: Vec<Pod> = list(&self.client()?, namespace, selector).await?;
+                selections.push(self.select_pods(&pods, subject).await?);
             }
             (_, None, Some(namespace)) => {
                 selections.push(self.select_namespace(namespace, subject).await?);
             }
         }
+
         self.target = target;
         self.out.set_filter(Filter {
             selections,
@@ -126,6 +130,8 @@ impl Context {
         if subject != Subject::Services {
             return self.select_pods(&pods, subject).await;
         }
+
+        // In a table of Services, a workload stands for the Services that select its pods.
         let selects_one = |service: &&Service| {
             let selector = service
                 .spec
@@ -139,6 +145,7 @@ impl Context {
                 })
             })
         };
+
         let services: Vec<Service> = list(&client, Some(&object.namespace), "").await?;
         Ok(Selection {
             namespace: None,
@@ -147,6 +154,8 @@ impl Context {
     }
 
     async fn select_pods(&self, pods: &[Pod], subject: Subject) -> Result<Selection> {
+        // The address of a finished pod may be reused, and that of a host-network pod is its
+        // node's.
         let has_address = |pod: &&Pod| {
             !has_finished(pod)
                 && pod
@@ -154,6 +163,7 @@ impl Context {
                     .as_ref()
                     .is_none_or(|spec| spec.host_network != Some(true))
         };
+
         let addresses = pods
             .iter()
             .filter(has_address)
@@ -173,6 +183,7 @@ impl Context {
             let labels = labels.await?;
             names.extend(labels.into_iter().flat_map(|(_, labels)| labels));
         }
+
         names.extend(pods.iter().map(full_name));
         Ok(Selection {
             namespace: None,
@@ -192,6 +203,7 @@ impl Context {
                     .map(|one| one.address),
             );
         }
+
         Ok(Selection {
             namespace: Some(namespace.to_owned()),
             names,

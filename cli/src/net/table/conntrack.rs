@@ -73,6 +73,7 @@ pub(crate) fn stats(stats: &v1::ConnectionStats) -> Text {
             one.flows.to_string(),
         ]
     };
+
     let counts = table(
         &["KIND", "PROTOCOL", "STATE", "FLOWS"],
         stats.counts.iter().map(row),
@@ -86,6 +87,7 @@ pub(crate) fn stats(stats: &v1::ConnectionStats) -> Text {
             one.ports_max.to_string(),
         ]
     };
+
     let fullest = table(
         &["DESTINATION", "PORTS", "MAX"],
         stats.fullest.iter().map(row),

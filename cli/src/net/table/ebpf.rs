@@ -33,6 +33,7 @@ pub(crate) fn maps(rows: &[v1::Map]) -> Text {
             (one.memory_bytes / 1024).to_string(),
         ]
     };
+
     table(
         &["MAP", "ID", "KIND", "KEY", "VALUE", "ENTRIES", "MAX", "KIB"],
         rows.iter().map(row),
@@ -80,6 +81,7 @@ pub(crate) fn program_stats(rows: &[v1::Program]) -> Text {
             one.id.to_string(),
         ]
     };
+
     table(
         &["PROGRAM", "ATTACHED", "RUNS", "NS-EACH", "TOTAL-US", "+ID"],
         rows.iter().map(row),

@@ -28,6 +28,7 @@ pub(crate) fn endpoints(rows: &[v1::Endpoint]) -> Text {
             one.host_mac.clone(),
         ]
     };
+
     table(
         &[
             "ADDRESS",

@@ -10,6 +10,7 @@ pub(crate) fn line(event: &v1::FlowEvent, with_node: bool) -> String {
     } else {
         String::new()
     };
+
     if let Some(lost) = event.lost {
         // The users of a namespace get no number.
         return if lost == 0 {
@@ -18,6 +19,7 @@ pub(crate) fn line(event: &v1::FlowEvent, with_node: bool) -> String {
             format!("{node}lost {lost} events")
         };
     }
+
     let time = text(&event.time);
     let clock = time
         .split_once('T')
@@ -29,6 +31,7 @@ pub(crate) fn line(event: &v1::FlowEvent, with_node: bool) -> String {
         text(&event.verdict),
         text(&event.protocol)
     );
+
     for (word, field) in [
         ("service", &event.service),
         ("reason", &event.reason),
@@ -38,6 +41,7 @@ pub(crate) fn line(event: &v1::FlowEvent, with_node: bool) -> String {
             out.push_str(&format!("  {word} {value}"));
         }
     }
+
     if let Some(latency_us) = event.latency_us {
         out.push_str(&format!("  {latency_us} µs"));
     }

@@ -31,6 +31,7 @@ pub(crate) fn maglev(rows: &[v1::Maglev]) -> Text {
             if one.valid { "yes" } else { "no" }.to_owned(),
         ]
     };
+
     table(
         &[
             "SERVICE", "ADDRESS", "PROTOCOL", "SLOTS", "BACKENDS", "VALID",

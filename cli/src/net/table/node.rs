@@ -41,6 +41,7 @@ pub(crate) fn find_remotes(rows: Vec<v1::Remote>, target: &str) -> Vec<v1::Remot
             .into_iter()
             .collect();
     }
+
     rows.into_iter()
         .filter(|row| row.prefix == target || row.node == target)
         .collect()
@@ -112,6 +113,7 @@ pub(crate) fn sessions(rows: &[v1::BgpSession]) -> Text {
         ]
         .concat()
     };
+
     table(
         &[
             "PEER",
@@ -146,6 +148,7 @@ pub(crate) fn encryption(rows: &[v1::EncryptionPeer]) -> Text {
             or_dash(&one.key),
         ]
     };
+
     table(
         &[
             "NODE",
@@ -176,6 +179,7 @@ pub(crate) fn settings(config: &v1::Config) -> Vec<Setting> {
     } else {
         format!("ifindex {}, VNI {}", config.overlay, config.vni)
     };
+
     let rows = [
         ("node ports", config.node_ports.clone()),
         ("source ports of translated flows", config.nat_ports.clone()),

@@ -36,6 +36,7 @@ pub(crate) fn find_rows(
             .next()
             .is_some_and(|policy| policy == target || policy.split(':').any(|it| it == target))
     };
+
     let about =
         |row: &v1::PolicyRow| id.is_some_and(|id| row.subject_id == id || row.peer_id == id);
     rows.into_iter()
@@ -74,6 +75,7 @@ pub(crate) fn rules(rows: &[v1::PolicyRow]) -> Text {
             one.hits.to_string(),
         ]
     };
+
     table(
         &[
             "SUBJECT",
@@ -118,6 +120,7 @@ pub(crate) fn resolved(rows: &[v1::Resolved]) -> Text {
             one.patterns.join(","),
         ]
     };
+
     table(
         &["POD", "NAME", "ADDRESS", "TTL", "MATCHES"],
         rows.iter().map(row),

@@ -12,6 +12,7 @@ use crate::net::output::cell::{count, end, or_dash, or_zero};
 use crate::net::output::merge::Row;
 use crate::net::output::text::{Text, table};
 
+/// The argument of `service get`.
 enum ServiceTarget<'a> {
     Name(&'a str),
     Frontend {
@@ -31,16 +32,21 @@ impl<'a> ServiceTarget<'a> {
             }
             _ => (target, None),
         };
+
         let (host, port) = match rest.rsplit_once(':') {
+            // The last colon of a bare IPv6 address does not begin a port.
             Some((host, port)) if rest.parse::<IpAddr>().is_err() => {
                 (host.trim_matches(['[', ']']), Some(port))
             }
             _ => (rest, None),
         };
+
         let address = match host {
+            // The tables have node ports under the unspecified address.
             "node" => Some(Ipv4Addr::UNSPECIFIED.into()),
             other => other.parse().ok(),
         };
+
         let Some(address) = address else {
             return Ok(ServiceTarget::Name(target));
         };
@@ -168,56 +174,8 @@ pub(crate) fn services(rows: &[v1::Service]) -> Text {
 pub(crate) fn service_details(rows: &[v1::Service]) -> Text {
     let mut out = String::new();
     for one in rows {
-        // The merged row of several nodes has no ID and no row numbers.
-        let local = |text: String| if one.id == 0 { String::new() } else { text };
-        let _ = writeln!(
-            out,
-            "{}  {}/{}  {}, {}{}, {} active{}{}, {} terminating{}{}{}{}{}{}",
-            or_dash(&one.name),
-            frontend(one),
-            one.protocol,
-            one.kind,
-            one.scope,
-            local(format!(", id {}", one.id)),
-            one.active,
-            if one.standby == 0 {
-                String::new()
-            } else {
-                format!(", {} standby", one.standby)
-            },
-            if one.ejected == 0 {
-                String::new()
-            } else {
-                format!(", {} ejected", one.ejected)
-            },
-            one.terminating,
-            local(format!(", rows from {}", one.base)),
-            if one.affinity_timeout_s == 0 {
-                String::new()
-            } else {
-                format!(", affinity {} s", one.affinity_timeout_s)
-            },
-            if one.algorithm.is_empty() {
-                String::new()
-            } else {
-                format!(", {}", one.algorithm)
-            },
-            if one.maglev_slots == 0 {
-                String::new()
-            } else {
-                format!(" with {} slots", one.maglev_slots)
-            },
-            if one.sleep.is_empty() {
-                String::new()
-            } else {
-                format!(", scales to zero: {}", one.sleep)
-            },
-            if one.sources.is_empty() {
-                String::new()
-            } else {
-                format!(", only from {}", one.sources.join(" "))
-            },
-        );
+        let _ = writeln!(out, "{}", heading(one));
+
         let row = |backend: &v1::Backend| {
             let address = format!("{}:{}", backend.address, backend.port);
             let row = backend.row.to_string();
@@ -243,6 +201,47 @@ pub(crate) fn service_details(rows: &[v1::Service]) -> Text {
     Text::Plain(out)
 }
 
+/// The line above a frontend's backends. Features that are off are left out.
+fn heading(one: &v1::Service) -> String {
+    // The merged row of several nodes has no ID and no row numbers.
+    let is_local = one.id != 0;
+    let name = or_dash(&one.name);
+    let address = format!("{}/{}", frontend(one), one.protocol);
+    let parts = [
+        (
+            true,
+            format!("{name}  {address}  {}, {}", one.kind, one.scope),
+        ),
+        (is_local, format!(", id {}", one.id)),
+        (true, format!(", {} active", one.active)),
+        (one.standby != 0, format!(", {} standby", one.standby)),
+        (one.ejected != 0, format!(", {} ejected", one.ejected)),
+        (true, format!(", {} terminating", one.terminating)),
+        (is_local, format!(", rows from {}", one.base)),
+        (
+            one.affinity_timeout_s != 0,
+            format!(", affinity {} s", one.affinity_timeout_s),
+        ),
+        (!one.algorithm.is_empty(), format!(", {}", one.algorithm)),
+        (
+            one.maglev_slots != 0,
+            format!(" with {} slots", one.maglev_slots),
+        ),
+        (
+            !one.sleep.is_empty(),
+            format!(", scales to zero: {}", one.sleep),
+        ),
+        (
+            !one.sources.is_empty(),
+            format!(", only from {}", one.sources.join(" ")),
+        ),
+    ];
+    parts
+        .into_iter()
+        .filter_map(|(is_shown, text)| is_shown.then_some(text))
+        .collect()
+}
+
 pub(crate) fn backends(rows: &[v1::Backend]) -> Text {
     let row = |one: &v1::Backend| {
         vec![
@@ -256,6 +255,7 @@ pub(crate) fn backends(rows: &[v1::Backend]) -> Text {
             or_dash(&one.pod),
         ]
     };
+
     table(
         &[
             "ROW", "BACKEND", "PROTOCOL", "STATE", "WEIGHT", "OPEN", "SERVICE", "POD",
@@ -282,6 +282,7 @@ pub(crate) fn service_stats(rows: &[v1::ServiceStats]) -> Text {
             one.ejected.to_string(),
         ]
     };
+
     table(
         &[
             "SERVICE",
@@ -305,7 +306,7 @@ pub(crate) fn ports(one: &v1::Service) -> String {
     }
 }
 
-/// A node port is open on every address of the node.
+/// `ADDRESS:PORT`, or `node:PORT` for a node port, which is open on every address of the node.
 fn frontend(one: &v1::Service) -> String {
     let address = if one.address == "0.0.0.0" {
         "node"

@@ -39,6 +39,7 @@ pub(crate) fn statuses(rows: &[v1::Status]) -> Text {
             count(p99),
         ]
     };
+
     table(
         &[
             "NODE",
@@ -62,6 +63,7 @@ pub(crate) fn status(status: &v1::Status) -> Text {
             status.node, status.version, status.uptime_s
         );
     }
+
     let _ = writeln!(
         out,
         "Services {}, endpoints {}",
@@ -74,6 +76,7 @@ pub(crate) fn status(status: &v1::Status) -> Text {
             one.p50_ms, one.p99_ms, one.max_ms, one.last_ms, one.count
         );
     }
+
     if let Some(one) = status.policy.as_ref().filter(|one| one.count > 0) {
         let _ = writeln!(
             out,
@@ -81,6 +84,7 @@ pub(crate) fn status(status: &v1::Status) -> Text {
             one.p50_ms, one.p99_ms, one.max_ms, one.last_ms, one.count
         );
     }
+
     let counters = table(
         &["COUNTER", "PACKETS", "BYTES"],
         status.counters.iter().map(counter),

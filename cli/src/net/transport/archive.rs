@@ -122,12 +122,14 @@ impl Archive {
         if verdicts.is_empty() {
             verdicts.extend(&VERDICTS[..4]);
         }
+
         // A flow that was seen after its translation has no Service.
         let services = if wanted.service.is_empty() {
             Vec::new()
         } else {
             self.rows::<v1::Service>("service")?
         };
+
         let backends = services
             .iter()
             .filter(|it| is_service(&it.name, &wanted.service))
@@ -140,6 +142,7 @@ impl Archive {
                 .as_ref()
                 .is_some_and(|to| backends.contains(&(to.ip(), to.port()))),
         };
+
         let oldest_s = self.written_s.saturating_sub(wanted.since_s.into());
         let mut events: Vec<v1::FlowEvent> = self.rows("flows")?;
         events.retain(|event| {
@@ -180,6 +183,7 @@ impl Archive {
                 None => bail!("the archive has no {name}.json: see its files with `tar -tf`"),
             }
         };
+
         let objects = text.matches('{').count();
         ensure!(
             objects <= 1_000 + text.len() / OBJECT_BYTES_MIN,
@@ -219,6 +223,7 @@ fn index(file: &Arc<File>) -> Result<BTreeMap<String, Archive>> {
         );
         let entry = entry.ok().context("invalid tar header")?;
         let kind = entry.header().entry_type();
+        // This entry holds the path of the next one.
         if kind.is_gnu_longname() {
             long_path = Some(std::io::read_to_string(entry.take(PATH_LEN_MAX))?);
             continue;
@@ -247,6 +252,7 @@ fn index(file: &Arc<File>) -> Result<BTreeMap<String, Archive>> {
                 .insert(name.to_owned(), (entry.raw_file_position(), entry.size()));
         }
     }
+
     ensure!(!nodes.is_empty(), "it has no directory skep-net-NODE");
     Ok(nodes)
 }

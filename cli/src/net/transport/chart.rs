@@ -63,6 +63,7 @@ impl Chart {
             Err(error) if code(&error) == Some(403) => return Ok(BTreeMap::new()),
             pods => pods.context("list the pods of skep-network")?.items,
         };
+
         // A stolen node can create mirror pods, but not with a service account.
         pods.retain(|pod| {
             pod.spec
@@ -70,11 +71,13 @@ impl Chart {
                 .any(|spec| spec.service_account_name.as_deref() == Some("skep-network"))
         });
         pods.sort_by_key(|pod| pod.metadata.deletion_timestamp.is_none());
+
         // Each node takes a connection.
         let _best_effort = getrlimit(Resource::RLIMIT_NOFILE)
             .map(|(_, max)| setrlimit(Resource::RLIMIT_NOFILE, max, max));
         let mut former = self.sources.take();
         let mut nodes = BTreeMap::new();
+
         for pod in pods {
             let (name, Some(node)) = (pod.name_any(), pod.spec.and_then(|spec| spec.node_name))
             else {
@@ -108,6 +111,7 @@ pub(crate) fn dial_stdio(socket: &Path) -> Result<ExitCode> {
             copied = tokio::io::copy(&mut from, &mut stdout) => copied,
         }
     });
+
     // A read of stdin cannot be cancelled.
     runtime.shutdown_background();
     relayed
@@ -173,6 +177,7 @@ async fn dial(client: Client, path: String) -> Result<TokioIo<DuplexStream>> {
             message(&body.map(|body| body.to_bytes()).unwrap_or_default())
         );
     }
+
     let connection = TokioIo::new(hyper::upgrade::on(response).await?);
     let mut socket = WebSocketStream::from_raw_socket(connection, Role::Client, None).await;
     // An HTTP/2 server speaks first. Waiting for that reveals the error of a failed command.
@@ -193,12 +198,14 @@ async fn relay(socket: Socket, client: DuplexStream, mut output: Vec<u8>) -> Res
         }
         anyhow::Ok(())
     };
+
     let responses = async {
         while writer.write_all(&output).await.is_ok() {
             output = receive(&mut stream).await?;
         }
         anyhow::Ok(())
     };
+
     tokio::select! {
         ended = requests => ended,
         ended = responses => ended,

@@ -55,6 +55,7 @@ impl RemoteNode {
             let mut body = Box::pin(self.open(noun, query).await?).take(RESPONSE_BYTES_MAX);
             let mut text = String::new();
             body.read_to_string(&mut text).await?;
+            // `take` truncates silently.
             anyhow::ensure!(body.limit() > 0, "the response is too large");
             anyhow::Ok(text)
         };
@@ -85,6 +86,7 @@ impl RemoteNode {
                     .await?,
             )
         };
+
         let answer = tokio::time::timeout(timeout_or(NODE_TIMEOUT), read).await;
         answer
             .ok()
@@ -112,6 +114,7 @@ impl RemoteNode {
         } else {
             NODE_TIMEOUT
         };
+
         let lines = tokio::time::timeout(timeout_or(timeout), self.open("flows", &query)).await;
         let lines = lines
             .ok()
@@ -132,6 +135,8 @@ impl RemoteNode {
         loop {
             match self.client.request_stream(self.request(noun, query)?).await {
                 Err(kube::Error::Api(status)) if status.code == 429 && retries > 0 => retries -= 1,
+                // Another kubelet's answer to an unknown path, unlike Skep's 404 for an unknown
+                // noun.
                 Err(kube::Error::Api(status))
                     if status.code == 404 && status.message.contains("page not found") =>
                 {
@@ -162,6 +167,7 @@ impl RemoteNode {
             ),
             None => format!("/api/v1/nodes/{node}/proxy/skep/net/{noun}?{query}"),
         };
+
         http::Request::get(path)
             .body(Vec::new())
             .context("the node's name is not valid")

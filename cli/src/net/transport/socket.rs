@@ -53,6 +53,7 @@ fn sockets() -> Vec<PathBuf> {
             .flatten()
             .map(|entry| entry.path())
     };
+
     let dirs =
         inside(Path::new(STATE_ROOT)).flat_map(|dir| inside(&dir).chain([dir]).collect::<Vec<_>>());
     let mut sockets: Vec<PathBuf> = dirs

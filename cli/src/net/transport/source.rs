@@ -43,11 +43,14 @@ impl Source {
             (None, Some(name)) => socket_of(name),
             (None, None) => bail!("no node found: {}", local_hint()),
         };
+
         if let Ok(mut client) = connect(&socket).await
             && answers(&mut client).await
         {
             return Ok(Source::Daemon(client));
         }
+
+        // The maps stay pinned while the daemon is down, and most tables can be read from them.
         let name = name.map(str::to_owned).or_else(|| node_of(&socket));
         if let Some(kernel) = name.and_then(|name| Inspector::open(&pin_dir(&name)).ok()) {
             eprintln!(
@@ -56,6 +59,7 @@ impl Source {
             );
             return Ok(Source::Pins(Arc::new(kernel)));
         }
+
         bail!(
             "cannot reach a node at {}: start it with `skep up`, or pass its socket with --socket (requires root)",
             socket.display()
@@ -84,6 +88,7 @@ impl Source {
                 .iter()
                 .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
         };
+
         match self {
             Source::Daemon(client) => {
                 let request = v1::GetRequest {

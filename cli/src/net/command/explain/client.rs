@@ -31,6 +31,7 @@ impl Client {
             node,
             pod: None,
         };
+
         if text == "node" {
             return Ok(host(
                 cx.chosen()
@@ -38,6 +39,7 @@ impl Client {
                     .context("name the client's node, as in node/worker-1")?,
             ));
         }
+
         if let Some(name) = text.strip_prefix("node/") {
             return Ok(host(cx.node(name).await?));
         }
@@ -45,6 +47,7 @@ impl Client {
         if let Ok(address) = text.parse() {
             return Self::at(cx, address, chosen).await;
         }
+
         if let Some(object) = cx.object(text) {
             let pod = object.pods(&cx.client()?).await?.into_iter().next();
             return Self::of(
@@ -54,6 +57,7 @@ impl Client {
             )
             .await;
         }
+
         let name = cx.qualify(text);
         let (namespace, own) = name.split_once('/').unwrap_or_default();
         let get = async {
@@ -61,6 +65,7 @@ impl Client {
                 .get(own)
                 .await?)
         };
+
         let Some(node) = chosen else {
             return Self::of(
                 cx,
@@ -70,6 +75,7 @@ impl Client {
             )
             .await;
         };
+
         match optional(get).await {
             Some(pod) => Self::of(cx, pod, Some(node)).await,
             None => Ok(Client {
@@ -93,10 +99,12 @@ impl Client {
                 pod: Some(pod),
             });
         }
+
         let node = match chosen {
             Some(node) if cx.names_node() || has_pod(&node, &name).await => node,
             _ => cx.node(&host).await?,
         };
+
         Ok(Client {
             name,
             node,
@@ -124,6 +132,7 @@ impl Client {
                     .as_ref()
                     .is_some_and(|status| status.phase.as_deref() == Some("Running"))
         };
+
         if let Some(pod) = found.await.into_iter().flatten().find(is_owner) {
             return Self::of(cx, pod, chosen).await;
         }
@@ -138,6 +147,7 @@ impl Client {
                     .1
             }
         };
+
         Ok(Client {
             name,
             node,
@@ -169,6 +179,7 @@ impl Client {
                 .flat_map(|status| status.addresses.iter().flatten());
             all.any(|it| it.address.parse() == Ok(address))
         };
+
         match [own]
             .into_iter()
             .chain(to)

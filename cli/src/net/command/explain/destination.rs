@@ -86,6 +86,7 @@ pub(super) async fn find(
             ..Destination::default()
         },
     };
+
     match (host.parse(), cx.object(&host)) {
         (Ok(address), _) => finder.set_addresses(vec![address])?,
         (_, Some(object)) if matches!(object.kind, Kind::Service) => {
@@ -111,6 +112,7 @@ impl Written {
                 .iter()
                 .any(|it| name.eq_ignore_ascii_case(it))
         };
+
         // A Service may be called `default/tcp`.
         let (end, protocol) = match text.rsplit_once('/') {
             Some((end, last)) if is_protocol(last) && end.contains(['/', ':', '.']) => {
@@ -118,12 +120,14 @@ impl Written {
             }
             _ => (text, String::new()),
         };
+
         let (host, port) = match end.rsplit_once(':') {
             Some((host, port)) if end.parse::<IpAddr>().is_err() && !end.ends_with(']') => {
                 (host, Some(port))
             }
             _ => (end, None),
         };
+
         let has_path = host
             .split_once('/')
             .is_some_and(|(first, _)| first.contains('.'));
@@ -204,6 +208,7 @@ impl Finder<'_> {
             ),
             _ => {}
         }
+
         if all.len() > EXPLAINED_ADDRESSES_MAX {
             let decision = format!(
                 "only {EXPLAINED_ADDRESSES_MAX} of {} addresses are followed",
@@ -211,6 +216,7 @@ impl Finder<'_> {
             );
             self.found.steps.push(step("name", decision));
         }
+
         let target = |address: &IpAddr| match written.number() {
             Some(port) => format!(
                 "{}{}",
@@ -219,6 +225,7 @@ impl Finder<'_> {
             ),
             None => format!("{address}{}", written.protocol),
         };
+
         self.found.targets = all
             .iter()
             .take(EXPLAINED_ADDRESSES_MAX)
@@ -304,6 +311,7 @@ impl Finder<'_> {
         if let Some(address) = self.options.address {
             return self.set_addresses(vec![address]);
         }
+
         let cx = self.cx;
         let client = self.client;
         let without_socket = self.options.without_socket;
@@ -326,6 +334,7 @@ impl Finder<'_> {
             Answer::Failed(outcome, causes) => self.fail(*outcome, causes),
             Answer::Unknown(why) => self.found.steps.push(step("DNS", why)),
         }
+
         if let Some((object, address)) = route::published(cx, name).await {
             self.found.steps.push(step(
                 "name",
@@ -334,6 +343,7 @@ impl Finder<'_> {
             self.written.port.get_or_insert_with(|| "80".to_owned());
             return self.set_addresses(vec![address]);
         }
+
         let why = self
             .found
             .steps

@@ -55,6 +55,7 @@ impl Lookup<'_> {
                 .push(step("/etc/hosts", format!("{name} is {}", list(&listed))));
             return Answer::Found(listed);
         }
+
         let node: NodeDns = match self.client.node.get("resolver", &[]).await {
             Ok(node) => node,
             Err(error) => {
@@ -64,6 +65,7 @@ impl Lookup<'_> {
                 ));
             }
         };
+
         let conf = self.settings(&node);
         let mut answer = Answer::Failed(Box::new(refused("no_dns_server", name)), Vec::new());
         for server in conf.addresses() {
@@ -78,6 +80,7 @@ impl Lookup<'_> {
                 break;
             }
         }
+
         match answer {
             Answer::Failed(..) if self.client.outside().is_some() => Answer::Unknown(
                 "the node cannot resolve the name, but the client may have other DNS servers"
@@ -115,6 +118,7 @@ impl Lookup<'_> {
             }
             (None, None) => ("the node's".to_owned(), node.host.clone()),
         };
+
         let [servers, searches] = [&conf.servers, &conf.searches].map(|all| {
             if all.is_empty() {
                 "none".to_owned()
@@ -139,6 +143,7 @@ impl Lookup<'_> {
             destination,
             without_socket: self.without_socket,
         };
+
         let outcome = follow(self.cx, &self.client.node, &question)
             .await
             .ok()?
@@ -147,6 +152,7 @@ impl Lookup<'_> {
         if outcome.verdict == "forwarded" {
             return None;
         }
+
         self.steps
             .push(step("DNS", format!("the query is {}", sentence(&outcome))));
         let remedy = "a policy blocks DNS: allow egress to UDP and TCP port 53 of the DNS server \
@@ -168,6 +174,7 @@ impl Lookup<'_> {
         } else {
             self.client.name.as_str()
         };
+
         let mut reason = "no_such_name";
         let address = server.to_string();
         for candidate in &candidates {
@@ -220,6 +227,7 @@ impl Lookup<'_> {
                 }
             }
         }
+
         let mut why = Vec::new();
         for (service, _) in candidates
             .iter()
@@ -272,6 +280,7 @@ impl Lookup<'_> {
                 return Answer::Found(found);
             }
         }
+
         Answer::Unknown(
             "no Service that you can read has the name, and DNS queries require nodes/proxy"
                 .to_owned(),
@@ -294,6 +303,7 @@ impl Records {
         let Some(spec) = service.and_then(|it| it.spec) else {
             return Ok(Self::Missing);
         };
+
         if spec.cluster_ip.as_deref() != Some("None") {
             return Ok(
                 match spec
@@ -312,6 +322,7 @@ impl Records {
                 },
             );
         }
+
         let own = ListParams::default().labels(&format!("{SERVICE_NAME}={name}"));
         let slices = Api::<Slice>::namespaced(api, namespace)
             .list(&own)
@@ -349,11 +360,13 @@ fn in_hosts_file(pod: Option<&Pod>, name: &str) -> Vec<IpAddr> {
     let Some((pod, spec)) = pod.and_then(|pod| Some((pod, pod.spec.as_ref()?))) else {
         return Vec::new();
     };
+
     if spec.host_network != Some(true)
         && name == spec.hostname.clone().unwrap_or_else(|| pod.name_any())
     {
         return addresses(pod);
     }
+
     let aliases = spec
         .host_aliases
         .iter()

@@ -129,10 +129,12 @@ pub(super) fn sentence(outcome: &v1::Outcome) -> String {
     } else {
         to
     };
+
     let policies = match outcome.policies.as_slice() {
         [] => String::new(),
         names => format!(", by {}", names.join(", ")),
     };
+
     match outcome.verdict.as_str() {
         "forwarded" if outcome.question.is_some() => format!("sent on to {to}"),
         "forwarded" => format!("forwarded to {to}"),

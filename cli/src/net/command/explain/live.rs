@@ -48,6 +48,7 @@ pub(super) async fn follow(cx: &Context, client: &Client, to: &Destination) -> R
     } else {
         v1::Config::default()
     };
+
     let own = match client
         .pod
         .as_ref()
@@ -56,6 +57,7 @@ pub(super) async fn follow(cx: &Context, client: &Client, to: &Destination) -> R
         Some(name) if !cx.names_node() => name,
         _ => source.status().await?.node,
     };
+
     let services = source.services(true).await?;
     let targets = Vec::from_iter(
         to.targets
@@ -67,11 +69,13 @@ pub(super) async fn follow(cx: &Context, client: &Client, to: &Destination) -> R
         "node" => config.node_ipv4,
         name => full_name(name),
     };
+
     let wanted = v1::WatchFlowsRequest {
         pod,
         verdict: "forwarded,refused,dropped,decided".to_owned(),
         ..v1::WatchFlowsRequest::default()
     };
+
     let mut nodes = Vec::new();
     match timeout(NODE_TIMEOUT, flows_of_others(cx, &own, &wanted)).await {
         Ok(Ok(others)) => nodes.extend(others),
@@ -85,11 +89,13 @@ pub(super) async fn follow(cx: &Context, client: &Client, to: &Destination) -> R
             "the API server is not responding; tracing only node {own}"
         )),
     }
+
     // Watch this node last, so that the other nodes see the whole connection.
     nodes.push((own, source.watch_flows(wanted).await?));
-    to.steps
-        .iter()
-        .for_each(|step| eprintln!("{}: {}", step.at, printable(&step.decision)));
+    for step in &to.steps {
+        eprintln!("{}: {}", step.at, printable(&step.decision));
+    }
+
     eprintln!(
         "waiting for a connection from {} to {}, until Ctrl-C",
         client.name, to.title
@@ -99,6 +105,7 @@ pub(super) async fn follow(cx: &Context, client: &Client, to: &Destination) -> R
         since: Timestamp::now(),
         ..Connection::default()
     };
+
     let mut events = Merged::new(nodes);
     let mut until = None;
     loop {
@@ -130,13 +137,12 @@ pub(super) async fn follow(cx: &Context, client: &Client, to: &Destination) -> R
 }
 
 async fn diagnose(cx: &Context, failed: &v1::FlowEvent) -> ExitCode {
-    let is_of_service =
+    let may_be_service_mistake =
         failed.verdict.as_deref() == Some("refused") || SERVICE_REASONS.contains(&failed.reason());
-    if let Some(service) = failed.service.as_deref().filter(|_| is_of_service) {
-        causes(cx, service)
-            .await
-            .iter()
-            .for_each(|cause| eprintln!("cause: {cause}"));
+    if let Some(service) = failed.service.as_deref().filter(|_| may_be_service_mistake) {
+        for cause in causes(cx, service).await {
+            eprintln!("cause: {cause}");
+        }
     }
     ExitCode::FAILURE
 }
@@ -218,6 +224,7 @@ impl Target {
                 None => (full_name(text), None),
             },
         };
+
         let is_wanted = |row: &&v1::Service| {
             let current = port_name(&row.name);
             let (service, name) = current.split_once(':').unwrap_or((current, ""));
@@ -225,12 +232,14 @@ impl Target {
                 |port: &String| port == name || port.parse().is_ok_and(|port| has_port(row, port));
             (service == host || row.address == host) && port.as_ref().is_none_or(is_port)
         };
+
         let name = |row: &v1::Service| {
             row.name
                 .strip_suffix(" (external)")
                 .unwrap_or(&row.name)
                 .to_owned()
         };
+
         let services = services.iter().filter(is_wanted).map(name).collect();
         let hosts = if text.split(':').next() == Some("node") {
             [&config.node_ipv4, &config.node_ipv6]
@@ -241,6 +250,7 @@ impl Target {
         } else {
             vec![host]
         };
+
         Self {
             services,
             hosts,
@@ -282,15 +292,20 @@ impl Connection {
         ) else {
             return false;
         };
+
+        // No connection is being traced yet.
         if self.protocol.is_none() {
             if !targets.iter().any(|target| target.is_of(event))
                 || began(event).is_some_and(|began| began < self.since)
             {
                 return false;
             }
-            (self.protocol, self.from, self.to) = (event.protocol.clone(), source, destination);
+            self.protocol = event.protocol.clone();
+            self.from = source;
+            self.to = destination;
             return true;
         }
+
         if event.protocol != self.protocol {
             return false;
         }
@@ -300,9 +315,12 @@ impl Connection {
                 && end.1.is_some()
                 && (end.1 == self.from.1 || self.from.1.is_none())
         };
+
+        // A reply.
         if source == self.to && is_from(&destination) {
             return true;
         }
+
         let is_own = is_from(&source) && destination == self.to;
         if is_own && self.from.1.is_none() {
             self.from.1 = source.1;

@@ -39,15 +39,18 @@ pub(super) async fn connect(
         destination: to.to_owned(),
         without_socket,
     };
+
     let Some((first, rest)) = targets.split_first() else {
         return Ok(Vec::new());
     };
     let mut answers = follow(cx, node, &question(first)).await?;
+
     for target in rest {
         answers[0]
             .others
             .extend(ask(node, &question(target)).await?.outcome);
     }
+
     let finish = async |other: &mut v1::Outcome| {
         if let Some(end) = ask_next_nodes(cx, Some(other))
             .await
@@ -57,6 +60,7 @@ pub(super) async fn connect(
             *other = end;
         }
     };
+
     let others = answers
         .iter_mut()
         .flat_map(|answer| &mut answer.others)
@@ -119,6 +123,7 @@ async fn ask(node: &Source, question: &v1::ExplainRequest) -> Result<v1::Explana
     } else {
         "false"
     };
+
     node.get(
         "explain",
         &[

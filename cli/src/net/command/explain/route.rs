@@ -33,6 +33,7 @@ pub(super) async fn onward(
             "this requires nodes/proxy; for {object}, run skep net check, or explain its backend Service"
         );
     }
+
     let Some((last, client, proxy)) = legs.last().and_then(|leg| arrival(&leg.answer)) else {
         return Ok(Vec::new());
     };
@@ -41,6 +42,7 @@ pub(super) async fn onward(
     } else {
         cx.node(last).await?
     };
+
     let port = proxy.port().to_string();
     let address = client.ip().to_string();
     let trace = match node
@@ -54,15 +56,18 @@ pub(super) async fn onward(
         Err(error) if PROXY_PORTS.contains(&proxy.port()) => return Err(error),
         _ => return Ok(Vec::new()),
     };
+
     let at = if trace.object.is_empty() {
         "proxy"
     } else {
         trace.object.as_str()
     };
+
     let steps = trace
         .decisions
         .iter()
         .map(|decision| step(at, decision.clone()));
+
     // Each backend gets its turn before a second endpoint of another.
     let nth = |index: usize| {
         trace
@@ -70,6 +75,7 @@ pub(super) async fn onward(
             .iter()
             .filter_map(move |backend| backend.endpoints.get(index))
     };
+
     let endpoints = (0..EXPLAINED_ADDRESSES_MAX)
         .flat_map(nth)
         .take(EXPLAINED_ADDRESSES_MAX);
@@ -107,6 +113,7 @@ pub(super) async fn onward(
             ..v1::Explanation::default()
         }));
     }
+
     "the ingress proxy".clone_into(&mut legs[0].answer.source);
     legs[0].answer.steps.splice(..0, steps);
     for backend in trace.backends.iter().take(EXPLAINED_ADDRESSES_MAX) {
@@ -139,6 +146,7 @@ pub(super) async fn published(cx: &Context, host: &str) -> Option<(String, IpAdd
         name.as_str()
             .is_some_and(|name| !name.is_empty() && intersects(name, host))
     };
+
     let describe = |kind: &str, object: &Value, address: &str| {
         let namespace = object["metadata"]["namespace"].as_str()?;
         let name = object["metadata"]["name"].as_str()?;
@@ -147,6 +155,7 @@ pub(super) async fn published(cx: &Context, host: &str) -> Option<(String, IpAdd
             object.pointer(address)?.as_str()?.parse::<IpAddr>().ok()?,
         ))
     };
+
     let ingresses = list(cx, "/apis/networking.k8s.io/v1", "ingresses").await;
     let mut serving = each(&ingresses["items"])
         .filter(|it| each(&it["spec"]["rules"]).any(|it| is_host(&it["host"])));
@@ -155,6 +164,7 @@ pub(super) async fn published(cx: &Context, host: &str) -> Option<(String, IpAdd
     {
         return Some(found);
     }
+
     let routes = list(cx, GATEWAY_API, "httproutes").await;
     let route =
         each(&routes["items"]).find(|route| each(&route["spec"]["hostnames"]).any(is_host))?;
@@ -162,6 +172,7 @@ pub(super) async fn published(cx: &Context, host: &str) -> Option<(String, IpAdd
     let namespace = parent["namespace"]
         .as_str()
         .or(route["metadata"]["namespace"].as_str())?;
+
     // The route's author chooses the name, and the request has the user's credentials.
     let name = parent["name"]
         .as_str()

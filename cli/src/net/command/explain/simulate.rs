@@ -29,6 +29,7 @@ pub(super) async fn simulate(
     {
         add_causes(cx, &mut legs, &service).await;
     }
+
     if let Some(Leg { answer, causes }) = legs.first_mut() {
         causes.extend(other_ports(&client.node, answer).await);
         answer.steps.splice(..0, to.steps.iter().cloned());
@@ -38,6 +39,7 @@ pub(super) async fn simulate(
             answer.destination = format!("{} ({address}) {protocol}", to.title);
         }
     }
+
     let onward = match &to.url {
         Some(url) => route::onward(cx, &client.node, &legs, url).await,
         None => Ok(Vec::new()),

@@ -74,11 +74,13 @@ impl Findings {
         {
             return;
         }
+
         let object = format!(
             "svc/{}/{}",
             service.namespace().unwrap_or_default(),
             service.name_any()
         );
+
         for problem in Model::new(NodeIdentity::default())
             .upsert_service(service)
             .problems
@@ -95,6 +97,7 @@ impl Findings {
                 &object,
             );
         }
+
         if spec
             .ports
             .iter()
@@ -108,6 +111,7 @@ impl Findings {
                 &object,
             );
         }
+
         let mut warn = |reason: &str, message: &str| self.add(Warning, reason, message, &object);
         if spec.external_traffic_policy.as_deref() == Some("Cluster") {
             warn(
@@ -115,12 +119,14 @@ impl Findings {
                 "a backend on the node that gets an external connection will see the client's address: check its NetworkPolicies",
             );
         }
+
         if spec.internal_traffic_policy.as_deref() == Some("Local") {
             warn(
                 "LocalRefusal",
                 "on a node without a backend, connections will be refused instead of timing out",
             );
         }
+
         if spec
             .external_ips
             .as_ref()
@@ -131,6 +137,7 @@ impl Findings {
                 "a host process that listens at an external IP and its port will get the traffic",
             );
         }
+
         for key in service.annotations().keys() {
             if key.starts_with("service.skep.io/load-balancer-") {
                 warn(
@@ -164,6 +171,7 @@ impl Findings {
         else {
             return;
         };
+
         let object = format!(
             "pod/{}/{}",
             pod.namespace().unwrap_or_default(),
@@ -182,6 +190,7 @@ impl Findings {
                 "a pod with its own kernel will not reach Services: keep kube-proxy on its node",
             );
         }
+
         // A proxy that is alone in its pod is a gateway, and needs no redirect.
         let containers: Vec<_> = spec
             .containers
@@ -217,6 +226,7 @@ impl Findings {
             }
             _ => {}
         }
+
         for key in ["service.skep.io/weight", "network.skep.io/wait-for-nodes"] {
             if pod.annotations().contains_key(key) {
                 add(

@@ -21,6 +21,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, state: &mut State) {
         .selected()
         .map(|row| entry_lines(&screen.sheet.fields, &row.entry))
         .unwrap_or_default();
+
     // The entry gets half of the room, and what the table does not need.
     let room = usize::from(frame.area().height.saturating_sub(5));
     let most = room
@@ -31,6 +32,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, state: &mut State) {
     } else {
         most.min(entry.len() + 2)
     };
+
     let heights = [
         Constraint::Length(3),
         Constraint::Fill(1),
@@ -83,15 +85,18 @@ fn title(state: &State) -> String {
         Topic::Maps => "Maps".to_owned(),
         Topic::Map(map) => format!("Map {map}"),
     };
+
     let place = match view.topic {
         Topic::Load(_) if state.nodes.len() > 1 => format!("{} nodes", state.nodes.len()),
         _ => state.nodes.get(view.node).cloned().unwrap_or_default(),
     };
+
     let position = match (sheet.columns.len(), sheet.rows.len()) {
         (0, _) if sheet.warning.is_empty() => "loading".to_owned(),
         (_, 0) => "no rows".to_owned(),
         _ => format!("row {} of {}", view.offset + cursor + 1, sheet.matched),
     };
+
     let parts = [
         ("", &topic),
         (" of ", &view.service),
@@ -116,11 +121,13 @@ fn prompt(state: &State) -> Line<'static> {
     } else {
         ""
     };
+
     let nodes = if state.nodes.len() > 1 && !matches!(topic, Topic::Load(_)) {
         "  n next node"
     } else {
         ""
     };
+
     line(&format!(
         "Esc back  / search  s sort  arrows scroll{pages}{nodes}"
     ))
@@ -136,6 +143,7 @@ fn table(screen: &Screen, area: Rect) -> Vec<Line<'static>> {
     if let Some(name) = screen.sort.and_then(|column| header.get_mut(column)) {
         name.push('*');
     }
+
     let rows = screen
         .sheet
         .rows
@@ -147,6 +155,7 @@ fn table(screen: &Screen, area: Rect) -> Vec<Line<'static>> {
     let mut texts = vec![String::new(); rows.len()];
     let mut room = usize::from(area.width);
     let most = COLUMN_WIDTH_MAX.min(room / 2).saturating_sub(2).max(1);
+
     for column in
         (0..header.len()).filter(|column| *column == 0 || *column > screen.skipped_columns)
     {
@@ -174,6 +183,7 @@ fn table(screen: &Screen, area: Rect) -> Vec<Line<'static>> {
             text.push_str(&format!("{cell:width$.width$}{cut} "));
         }
     }
+
     let style = |(index, text): (usize, &String)| match index {
         0 => line(text).bold(),
         _ if first + index - 1 == screen.cursor => line(text).reversed(),

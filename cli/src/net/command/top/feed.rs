@@ -49,6 +49,7 @@ pub(super) fn feed<'a>(
         started: Instant::now(),
         readings: HashMap::new(),
     };
+
     let reads = if feed.is_archive() { 1 } else { usize::MAX };
     let next = |(mut feed, pause): (Feed<'a>, Duration)| async move {
         tokio::time::sleep(pause).await;
@@ -63,6 +64,7 @@ pub(super) fn feed<'a>(
             .clamp(INTERVAL, MAP_TIMEOUT);
         Some((sheet, (feed, pause)))
     };
+
     futures::stream::unfold((feed, Duration::ZERO), next)
         .take(reads)
         .boxed_local()
@@ -86,6 +88,7 @@ impl Feed<'_> {
         let started = self.started;
         let cx = self.cx;
         let sources = self.sources;
+
         // Sums of workloads and zones have no Service, pod or address to filter by.
         let is_filtered = matches!(by, By::Service | By::Connection);
         let wanted = cx
@@ -120,10 +123,12 @@ impl Feed<'_> {
             let time_ms = started.elapsed().as_millis() as u64 + 1;
             anyhow::Ok((traffic.await, stats, time_ms))
         };
+
         let mut loads = Loads::new(by);
         let mut failed = BTreeMap::new();
         let mut warning = String::new();
         let mut answers = pin!(ask(sources, &read));
+
         while let Some((node, answer)) = answers.next().await {
             let Ok((traffic, mut stats, time_ms)) =
                 answer.map_err(|error| failed.insert(node.clone(), error))
@@ -150,6 +155,7 @@ impl Feed<'_> {
             loads.add_traffic(&readings.0, is_cut);
             loads.add_stats(&readings.1);
         }
+
         if let Some(error) = failed.values().next() {
             let nodes: Vec<&str> = failed.keys().map(String::as_str).collect();
             warning = format!(
@@ -158,6 +164,7 @@ impl Feed<'_> {
                 crate::describe(error)
             );
         }
+
         if failed.len() == sources.len() {
             bail!(warning);
         }
@@ -226,6 +233,7 @@ fn services(frontends: impl Iterator<Item = v1::Service>) -> Sheet {
         *backends = one.active.max(*backends);
         addresses.push(format!("{}/{}", end(&one.address, one.port), one.protocol));
     }
+
     let row = |(service, (backends, addresses)): (String, (u32, Vec<String>))| {
         let cells = vec![service.clone(), backends.to_string(), addresses.join(" ")];
         Row {
@@ -235,6 +243,7 @@ fn services(frontends: impl Iterator<Item = v1::Service>) -> Sheet {
             ..Row::default()
         }
     };
+
     let columns = ["SERVICE", "BACKENDS", "FRONTENDS"]
         .map(str::to_owned)
         .into();
@@ -258,6 +267,7 @@ fn maps(maps: Vec<v1::Map>) -> Sheet {
         key: it.name,
         ..Row::default()
     };
+
     let columns = ["MAP", "TYPE", "ENTRIES", "MAX", "MEMORY"]
         .map(str::to_owned)
         .into();
@@ -279,6 +289,7 @@ fn entries(page: Page) -> Sheet {
     let is_column = |it: &Field| {
         !matches!(it.noun(), "pad" | "seal" | "since") && !it.name.starts_with("before")
     };
+
     let row = |entry: PageEntry| {
         let mut row = Row::default();
         for ((field, value), name) in fields.iter().zip(&entry.values).zip(&entry.names) {
@@ -297,6 +308,7 @@ fn entries(page: Page) -> Sheet {
         }
         Row { entry, ..row }
     };
+
     let rows = entries.into_iter().map(row).collect();
     let columns = fields
         .iter()
@@ -307,6 +319,7 @@ fn entries(page: Page) -> Sheet {
     } else {
         format!("the archive lacks {omitted} entries of this map")
     };
+
     Sheet {
         columns: columns.collect(),
         rows,

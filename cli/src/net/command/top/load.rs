@@ -84,6 +84,7 @@ impl Loads {
             .iter()
             .map(|it| (it.name(), (it.sent_bytes, it.received_bytes)))
             .collect();
+
         for row in &node.0[1].1 {
             let names: &[&str] = match self.by {
                 By::Service => &[port_name(&row.service)],
@@ -163,6 +164,7 @@ impl Loads {
                 &["PROTOCOL", "SOURCE", "DESTINATION", "SERVICE"],
             ),
         };
+
         let mut loads: Vec<_> = self.rows.into_iter().collect();
         loads.sort_by_key(|(_, it)| {
             let rate = it
@@ -182,6 +184,7 @@ impl Loads {
                 }
             }))
         };
+
         let row = |(names, load): (Vec<String>, Load)| {
             let numbers = &load.numbers()[..shown];
             let mut cells: Vec<String> = names.iter().map(|name| or_dash(name)).collect();
@@ -202,6 +205,7 @@ impl Loads {
                 ..Row::default()
             }
         };
+
         let columns = [first, &COLUMNS[..shown], last]
             .concat()
             .into_iter()

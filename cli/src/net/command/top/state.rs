@@ -4,7 +4,7 @@ use ratatui::crossterm::event::KeyCode;
 use skep_tables::{Field, PAGE_ENTRIES_MAX, PageEntry};
 
 /// Rows that Page Up and Page Down move the cursor by.
-const JUMP: usize = 20;
+const PAGE_ROWS: usize = 20;
 
 /// What a row of `top` stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -113,7 +113,8 @@ impl State {
             (Some(typed), KeyCode::Backspace) => _ = typed.pop(),
             (Some(_), KeyCode::Enter) => {
                 if let Some(search) = self.typed.take().filter(|search| *search != view.search) {
-                    (view.search, view.offset) = (search, 0);
+                    view.search = search;
+                    view.offset = 0;
                     self.screen.clear();
                 }
             }
@@ -125,7 +126,8 @@ impl State {
             (None, KeyCode::Char('n'))
                 if !matches!(view.topic, Topic::Load(_)) && self.nodes.len() > 1 =>
             {
-                (view.node, view.offset) = ((view.node + 1) % self.nodes.len(), 0);
+                view.node = (view.node + 1) % self.nodes.len();
+                view.offset = 0;
                 self.screen.clear();
             }
             (None, KeyCode::Char(digit @ '1'..='6')) => self.switch(digit),
@@ -138,7 +140,8 @@ impl State {
     fn go_back(&mut self) {
         let view = &mut self.screen.view;
         if !view.search.is_empty() {
-            (view.search, view.offset) = (String::new(), 0);
+            view.search.clear();
+            view.offset = 0;
         } else if let Some(earlier) = self.earlier.pop() {
             self.screen = earlier;
         }
@@ -164,6 +167,7 @@ impl State {
         if let (Topic::Maps, KeyCode::Enter, Some(row)) = (&view.topic, key, row) {
             return self.open(Topic::Map(row.key.clone()), String::new());
         }
+
         let map = |name: &str| Topic::Map(name.to_owned());
         let topic = match key {
             KeyCode::Char('b') => map("BACKENDS"),
@@ -174,6 +178,7 @@ impl State {
             KeyCode::Enter if view.topic == map("BACKENDS") => Topic::Load(By::Connection),
             _ => map("SVC"),
         };
+
         let service = row
             .filter(|_| view.service.is_empty())
             .map_or(&view.service, |row| &row.service);
@@ -190,6 +195,7 @@ impl State {
             node: self.screen.view.node,
             ..View::default()
         };
+
         if view != self.screen.view {
             let former = std::mem::replace(
                 &mut self.screen,
@@ -218,6 +224,7 @@ impl Screen {
                 .retain(|row| has_words(&row.cells, &self.view.search));
             sheet.matched = sheet.rows.len();
         }
+
         let key = self
             .selected()
             .filter(|_| self.cursor > 0)
@@ -235,7 +242,8 @@ impl Screen {
     }
 
     fn clear(&mut self) {
-        (self.sheet, self.cursor) = (Sheet::default(), 0);
+        self.sheet = Sheet::default();
+        self.cursor = 0;
     }
 
     fn press(&mut self, key: KeyCode) {
@@ -244,8 +252,8 @@ impl Screen {
         match key {
             KeyCode::Down | KeyCode::Char('j') => self.cursor = last.min(self.cursor + 1),
             KeyCode::Up | KeyCode::Char('k') => self.cursor = self.cursor.saturating_sub(1),
-            KeyCode::PageDown => self.cursor = last.min(self.cursor + JUMP),
-            KeyCode::PageUp => self.cursor = self.cursor.saturating_sub(JUMP),
+            KeyCode::PageDown => self.cursor = last.min(self.cursor + PAGE_ROWS),
+            KeyCode::PageUp => self.cursor = self.cursor.saturating_sub(PAGE_ROWS),
             KeyCode::Home => self.cursor = 0,
             KeyCode::End => self.cursor = last,
             KeyCode::Right => {
