@@ -167,7 +167,7 @@ fn function(file: &object::File<'_>, symbol: &object::Symbol<'_, '_>) -> Result<
             LOAD_ADDRESS => uses.extend(base.map(|base| beyond(base, value))),
             MOVE => is_frame_pointer[usize::from(dst)] = src == FRAME_POINTER,
             ADD if std::mem::take(&mut is_frame_pointer[usize::from(dst)]) => {
-                lowest = lowest.min(value)
+                lowest = lowest.min(value);
             }
             _ if dst == FRAME_POINTER || src == FRAME_POINTER => lowest = lowest.min(offset.into()),
             _ => {}

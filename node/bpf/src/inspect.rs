@@ -114,24 +114,20 @@ impl Inspector {
     pub(crate) fn dump(&self) -> Result<Dump, Error> {
         // Services are read before backends, so that every list is complete.
         let frontends = self.maps[SVC].dump()?;
-        let end = frontends
-            .iter()
-            .map(|(_, frontend)| list_end(frontend))
-            .max()
-            .unwrap_or(0);
-        let rows = MappedRows::open(&self.pins, &BACKENDS, false)?.load(end);
-        let end = frontends
-            .iter()
-            .map(|(_, frontend)| table_end(frontend))
-            .max()
-            .unwrap_or(0);
-        let tables = MappedRows::open(&self.pins, &MAGLEV, false)?.load(end);
+        let last = |end: fn(&Svc) -> u32| {
+            let ends = frontends.iter().map(|(_, frontend)| end(frontend));
+            ends.max().unwrap_or(0)
+        };
+
+        let rows = MappedRows::open(&self.pins, &BACKENDS, false)?.load(last(list_end));
+        let tables = MappedRows::open(&self.pins, &MAGLEV, false)?.load(last(table_end));
         let names = self.names(NAME_SERVICE)?.into_iter().collect();
 
         let mut service_maps = BTreeMap::new();
         for spec in MAPS.iter().filter(|spec| spec.writer == Writer::Services) {
             service_maps.insert(spec.name, self.maps.raw(spec).dump()?);
         }
+
         Ok(Dump {
             frontends,
             rows,
@@ -162,35 +158,31 @@ impl Inspector {
     /// A map cannot be read.
     pub fn maglev(&self) -> Result<Vec<(ServiceRow, Vec<u32>)>, Error> {
         let mut dump = self.dump()?;
+        // The tables of weighted round robin are in the same map.
         dump.frontends.retain(|(_, frontend)| {
             frontend.slots != 0 && skep_tables::decode_algorithm(frontend).is_hashed()
         });
-        let rows = decode_services(&dump, |_| None);
-        let shares = |row: &ServiceRow| {
-            let mut counts = vec![0; row.backends.len()];
-            let frontend = dump
-                .frontends
-                .iter()
-                .find(|(_, frontend)| frontend.service == row.id && frontend.base == row.base);
-            let table = frontend
-                .map(|(_, frontend)| dump.table(frontend))
-                .unwrap_or_default();
-            for slot in table
-                .iter()
-                .flat_map(|row| row.0)
-                .take(row.maglev_slots as usize)
-            {
-                if let Some(count) = counts.get_mut(usize::from(slot)) {
-                    *count += 1;
+
+        let tables: HashMap<(u32, u32), &[MaglevRow]> = dump
+            .frontends
+            .iter()
+            .map(|(_, frontend)| ((frontend.service, frontend.base), dump.table(frontend)))
+            .collect();
+        let with_shares = |row: ServiceRow| {
+            let table = tables.get(&(row.id, row.base)).copied().unwrap_or_default();
+            let slots = table.iter().flat_map(|row| row.0);
+            let mut shares = vec![0; row.backends.len()];
+            for backend in slots.take(row.maglev_slots as usize) {
+                // A corrupt table may name a backend that the list does not have.
+                if let Some(share) = shares.get_mut(usize::from(backend)) {
+                    *share += 1;
                 }
             }
-            counts
+            (row, shares)
         };
-        Ok(rows
-            .into_iter()
-            .map(|row| (shares(&row), row))
-            .map(|(counts, row)| (row, counts))
-            .collect())
+
+        let rows = decode_services(&dump, |_| None);
+        Ok(rows.into_iter().map(with_shares).collect())
     }
 
     /// As [`Inspector::services`], without backends and Maglev tables.
@@ -219,6 +211,7 @@ impl Inspector {
                 ServiceTranslation::Socket
             }
         };
+
         let mut rows: Vec<EndpointRow> = self.maps[ENDPOINTS]
             .dump()?
             .into_iter()
@@ -340,6 +333,7 @@ impl Inspector {
             .iter()
             .map(|(_, frontend)| range(frontend))
             .collect();
+        // A service's frontends share their rows.
         lists.sort_unstable();
         lists.dedup();
         Ok(lists.iter().map(|&(base, end)| (end - base) as usize).sum())

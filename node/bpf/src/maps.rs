@@ -26,7 +26,7 @@ impl Maps {
         let mut maps = BTreeMap::new();
         for spec in &MAPS {
             let mut map = RawMap::open(pins, spec)?;
-            // Lookups in the maps that programs write do not rely on announcements.
+            // The daemon replaces no entries of the sealed maps that programs write.
             if spec.is_sealed && spec.writer != Writer::Programs {
                 map.announce_in(&writes);
             }
@@ -62,6 +62,6 @@ impl<M: Map<Key: Default, Value: Default>> Index<M> for Maps {
 }
 
 /// Whether a row with this status has the connection of an entry.
-pub(crate) fn is_of(status: CtStatus, entry: &CtEntry) -> bool {
+pub(crate) fn is_row_of(status: CtStatus, entry: &CtEntry) -> bool {
     status.serial == entry.serial && status.state > CtState::DELETED
 }

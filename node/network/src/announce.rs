@@ -213,7 +213,7 @@ impl Announcer {
 
         // If the lookup fails, the address counts as taken.
         let is_node_address =
-            |address: &IpAddr| self.datapath.is_of_a_node(*address).unwrap_or(true);
+            |address: &IpAddr| self.datapath.belongs_to_node(*address).unwrap_or(true);
         let is_service_address = |address: &IpAddr| {
             load_balancer_ips.contains(address)
                 || self

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use skep_abi::{ConfigFlags, Ip, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
-use skep_bpf::{AffinityRow, ConnectionRow, Error, Inspector, NeighbourRow, SnatPorts};
+use skep_bpf::{AffinityRow, ConnectionRow, Error, Inspector, NeighborRow, SnatPorts};
 use skep_tables::{MapCopies, MapEntry, Selection, ServiceRow, browse};
 
 use crate::read::{interface_name, mac, program_rows};
@@ -232,7 +232,7 @@ fn connection_stats(kernel: &Inspector) -> Result<v1::ConnectionStats, Error> {
 
 fn neighbours(kernel: &Inspector) -> Result<Vec<v1::Neighbour>, Error> {
     let nodes = kernel.remotes()?;
-    let row = |row: NeighbourRow| v1::Neighbour {
+    let row = |row: NeighborRow| v1::Neighbour {
         node: nodes
             .iter()
             .find(|one| one.node == Some(row.address))
@@ -243,7 +243,7 @@ fn neighbours(kernel: &Inspector) -> Result<Vec<v1::Neighbour>, Error> {
         mac: row.mac.map(mac).unwrap_or_default(),
         state: row.state.to_owned(),
     };
-    Ok(kernel.neighbours()?.into_iter().map(row).collect())
+    Ok(kernel.neighbors()?.into_iter().map(row).collect())
 }
 
 fn maglev(kernel: &Inspector) -> Result<Vec<v1::Maglev>, Error> {

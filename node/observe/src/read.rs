@@ -213,7 +213,7 @@ fn kernel_drops(kernel: &Inspector) -> Result<Vec<v1::Counter>, Error> {
         KernelDrops::Traced(rows) => rows.into_iter().map(row).collect(),
         // A placeholder row says why, because no rows would read as no drops.
         KernelDrops::Untraced(cause) => vec![v1::Counter {
-            unavailable: cause.to_owned(),
+            unavailable: cause,
             ..named("kernel")
         }],
     })

@@ -54,6 +54,7 @@ impl Addresses {
 
     /// Plans the changes since the last call.
     pub(crate) fn plan_changes(&mut self, plan: &mut Plan) {
+        // Addresses may come from a hash map, and plans must be deterministic.
         self.touched.sort_unstable();
         for key in std::mem::take(&mut self.touched) {
             if self.frontends.contains_key(&key) {

@@ -94,8 +94,8 @@ pub fn decode_row(row: &Backend) -> skep_netmodel::Backend {
     }
 }
 
-/// The table for the active backends of a list: a Maglev table if it `is_hashed`, and otherwise
-/// their turns.
+/// The table for the active backends of a list: a Maglev table if `is_hashed`, and otherwise
+/// the schedule of weighted round robin.
 pub(crate) fn table_of(rows: &[Backend], slots: u32, is_hashed: bool) -> Vec<MaglevRow> {
     let active = rows.iter().filter(|row| row.flags.is_active());
     let (backends, weights): (Vec<SocketAddr>, Vec<u16>) = active
@@ -111,7 +111,7 @@ pub(crate) fn table_of(rows: &[Backend], slots: u32, is_hashed: bool) -> Vec<Mag
 }
 
 /// Whether a table gives the active backends their shares, in any order: exactly, or rounded up if
-/// it is large. An edited table is like that.
+/// it is large. Edited tables have this property.
 pub(crate) fn has_shares(rows: &[Backend], table: &[MaglevRow], slots: u32) -> bool {
     let active = rows.iter().filter(|row| row.flags.is_active());
     let mut shares = Vec::from_iter(active.map(|row| (0_u64, u64::from(row.weight))));
@@ -121,8 +121,9 @@ pub(crate) fn has_shares(rows: &[Backend], table: &[MaglevRow], slots: u32) -> b
         };
         *count += 1;
     }
+
     let may_round = slots >= round_robin_size(shares.len()) / 2;
-    // No backend's slots are rounded up less than those of this one.
+    // The backend with the fewest slots for its weight was rounded up least, and gives the scale.
     let least = shares
         .iter()
         .copied()
@@ -130,6 +131,7 @@ pub(crate) fn has_shares(rows: &[Backend], table: &[MaglevRow], slots: u32) -> b
     let Some((given @ 1.., per @ 1..)) = least else {
         return false;
     };
+
     let fits = |&(count, weight): &(u64, u64)| match may_round {
         true => count == (weight * given).div_ceil(per),
         false => count * per == weight * given,

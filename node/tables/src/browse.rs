@@ -164,12 +164,14 @@ pub fn browse(maps: &dyn RawMaps, wanted: &Selection<'_>) -> Result<Page, NotLis
 
 fn select(maps: &dyn RawMaps, names: &Names, wanted: &Selection<'_>) -> Result<Test, NotListed> {
     if wanted.service.is_empty() {
+        // Rows of `BACKENDS` are not cleared when they are freed.
         return if wanted.map == BACKENDS.name {
             backends(maps, |_| true)
         } else {
             Ok(Box::new(|_| true))
         };
     }
+    // A list is named after its Service, with an optional port and a remark.
     let is_wanted = |name: &str| {
         name.strip_prefix(wanted.service)
             .is_some_and(|it| it.is_empty() || it.starts_with([':', ' ']))
@@ -217,7 +219,9 @@ fn policy(maps: &dyn RawMaps, is_backend: &Test) -> Result<Test, NotListed> {
     let mut ids = BTreeSet::new();
     let [address] = find(maps, BACKENDS.name, ["addr"])?;
     maps.visit(BACKENDS.name, &mut |entry| {
-        addresses.extend(is_backend(entry).then(|| address.bytes(entry).to_vec()))
+        if is_backend(entry) {
+            addresses.insert(address.bytes(entry).to_vec());
+        }
     })?;
     let [address, identity, namespace] = find(
         maps,
@@ -287,7 +291,9 @@ impl Names {
         let name = match field.noun() {
             _ if field.kind == FieldKind::Address => self.pods.get(field.bytes(entry)).cloned(),
             "service" => self.services.get(&id).cloned(),
-            "subject" | "peer" if map == POLICY.name => Some(policy_rows::text(&self.policies, id)),
+            "subject" | "peer" if map == POLICY.name => {
+                Some(policy_rows::id_text(&self.policies, id))
+            }
             "namespace" if map == IDENTITIES.name => self.policies.get(&id).cloned(),
             "identity" | "policy" => self.policies.get(&id).cloned(),
             "index" if map == METRICS.name => Metric::ALL

@@ -145,6 +145,7 @@ fn decode(
             rows.push((row, frontend));
         }
     }
+
     for map in SERVICE_MAPS.iter() {
         map.describe_all(&mut rows, dump);
     }
@@ -159,8 +160,9 @@ fn decode(
 fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, dump: &Dump) -> ServiceRow {
     let standby = dump.inactive(frontend, BackendFlags::STANDBY);
     let ejected = dump.ejected(frontend);
+
     // `namespace/pod/name` is a `hostPort`. No Service can have such a name.
-    let is_pods = name
+    let is_host_port = name
         .split_once('/')
         .is_some_and(|(_, rest)| rest.starts_with("pod/"));
     ServiceRow {
@@ -177,7 +179,7 @@ fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, dump: &Dump) -> S
         },
         kind: match frontend.flags {
             flags if flags.contains(SvcFlags::NODE_PORT) => "NodePort",
-            flags if flags.contains(SvcFlags::EXTERNAL) && is_pods => "HostPort",
+            flags if flags.contains(SvcFlags::EXTERNAL) && is_host_port => "HostPort",
             flags if flags.contains(SvcFlags::EXTERNAL) => "External",
             _ => "ClusterIP",
         },

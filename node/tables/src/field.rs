@@ -131,11 +131,13 @@ impl Field {
             (FieldKind::CtState, _) => CtState(value as u8).name().to_owned(),
             (FieldKind::CtKind, _) => CtKind(value as u8).name().to_owned(),
             (FieldKind::Signed, _) => {
+                // The shifts extend the sign.
                 let unused = 64 - 8 * bytes.len().clamp(1, 8);
                 ((value << unused).cast_signed() >> unused).to_string()
             }
             (_, "proto") => protocol(value as u8),
             (_, "direction") => direction_text(value as u8).to_owned(),
+            // The low two bits are the action, and the next 16 the inverted index of the rule.
             (_, "precedence") if value != 0 => {
                 let rule = PolicyRule::new(0, 0, 0, !((value >> 2) as u16), value as u8 & 3);
                 format!("{} by rule {}", action_text(rule), rule.index())

@@ -22,6 +22,7 @@ mod addresses;
 mod balancing;
 mod browse;
 mod decode;
+mod difference;
 mod field;
 mod list;
 mod plan;
@@ -42,13 +43,13 @@ pub use browse::{
     MapCopies, NotListed, PAGE_ENTRIES_MAX, Page, PageEntry, RawMaps, Selection, browse,
 };
 pub use decode::{BackendRow, ServiceRow, decode_frontends, decode_services};
+pub use difference::Difference;
 pub use field::{Field, FieldKind};
 pub use list::list_entries;
 pub use plan::{Full, MapChanges, Plan};
 pub use policy::{PolicyDump, PolicyPlan, encode, fits};
 pub use policy_rows::{
-    Difference, IdentityEntry, PolicyEntry, decode_identities, decode_policy, rule_text,
-    verify_policy,
+    IdentityEntry, PolicyEntry, decode_identities, decode_policy, rule_text, verify_policy,
 };
 pub use range::{Range, Ranges};
 pub use raw::{MapDump, RawEntry};

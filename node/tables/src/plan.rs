@@ -89,6 +89,7 @@ impl fmt::Display for Plan {
         for (id, name) in &self.names {
             writeln!(f, "name {id} {name}")?;
         }
+
         for (base, rows) in &self.rows {
             for (row, backend) in (*base..).zip(rows.iter()) {
                 writeln!(
@@ -99,6 +100,7 @@ impl fmt::Display for Plan {
                 )?;
             }
         }
+
         for (base, rows) in &self.tables {
             writeln!(f, "table {base}+{}", rows.len())?;
         }
@@ -111,6 +113,7 @@ impl fmt::Display for Plan {
                 changes.removed.len()
             )?;
         }
+
         for (key, frontend) in &self.frontends {
             if frontend.flags.contains(skep_abi::SvcFlags::ADDRESS) {
                 writeln!(f, "address {}", key.addr)?;
@@ -132,6 +135,7 @@ impl fmt::Display for Plan {
             }
             writeln!(f)?;
         }
+
         for key in &self.removed_frontends {
             if key.proto == 0 {
                 writeln!(f, "delete address {}", key.addr)?;
@@ -139,6 +143,7 @@ impl fmt::Display for Plan {
             }
             writeln!(f, "delete {}:{}/{}", key.addr, key.port, key.proto)?;
         }
+
         for id in &self.removed_names {
             writeln!(f, "unname {id}")?;
         }

@@ -69,7 +69,7 @@ pub struct PolicyPlan {
 }
 
 impl PolicyPlan {
-    /// From a change of the model.
+    /// The plan for a change of the model.
     pub fn of_delta(delta: &PolicyDelta) -> Self {
         let mut plan = Self {
             node: delta.node.map(encode_enforcement),
@@ -81,30 +81,35 @@ impl PolicyPlan {
                 None => plan.removed_names.push(id),
             }
         }
+
         for (key, row) in &delta.rows {
             match row {
                 Some(row) => plan.rows.push((encode_key(key), encode_row(row))),
                 None => plan.removed_rows.push(encode_key(key)),
             }
         }
+
         for (block, id) in &delta.blocks {
             match id {
                 Some(id) => plan.blocks.push((encode_block(block), *id)),
                 None => plan.removed_blocks.push(encode_block(block)),
             }
         }
+
         for (pattern, id) in &delta.domains {
             match id {
                 Some(id) => plan.domains.push((pattern.clone(), *id)),
                 None => plan.removed_domains.push(pattern.clone()),
             }
         }
+
         for (&address, ids) in &delta.peers {
             match ids {
                 Some(ids) => plan.peers.push((address.into(), encode_peer(*ids))),
                 None => plan.removed_peers.push(address.into()),
             }
         }
+
         for (&address, enforced) in &delta.endpoints {
             match enforced {
                 Some(enforced) => plan
@@ -119,15 +124,15 @@ impl PolicyPlan {
     /// The changes from `dump` to `state`.
     pub fn of_state(state: &PolicyState, dump: &PolicyDump) -> Self {
         let wanted = encode(state);
-        let mut plan = Self {
-            node: (wanted.node != dump.node).then_some(wanted.node),
-            ..Self::default()
-        };
-        (plan.names, plan.removed_names) = diff(&wanted.names, &dump.names);
-        (plan.rows, plan.removed_rows) = diff(&wanted.rows, &dump.rows);
-        (plan.blocks, plan.removed_blocks) = diff(&wanted.blocks, &dump.blocks);
-        (plan.domains, plan.removed_domains) = diff(&wanted.domains, &dump.domains);
-        let (peers, removed) = diff(&wanted.peers, &dump.peers);
+        let (names, removed_names) = diff(&wanted.names, &dump.names);
+        let (rows, removed_rows) = diff(&wanted.rows, &dump.rows);
+        let (blocks, removed_blocks) = diff(&wanted.blocks, &dump.blocks);
+        let (domains, removed_domains) = diff(&wanted.domains, &dump.domains);
+        let (peers, removed_peers) = diff(&wanted.peers, &dump.peers);
+
+        // An endpoint may exist before policy knows it, so none is removed here.
+        let (endpoints, _) = diff(&wanted.endpoints, &dump.endpoints);
+
         let peer = |(address, (identity, namespace))| {
             (
                 address,
@@ -137,11 +142,22 @@ impl PolicyPlan {
                 },
             )
         };
-        (plan.peers, plan.removed_peers) = (peers.into_iter().map(peer).collect(), removed);
-        // Endpoints may exist before they have flags. Endpoints that policy does not know are not
-        // removed here.
-        plan.endpoints = diff(&wanted.endpoints, &dump.endpoints).0;
-        plan
+
+        Self {
+            names,
+            rows,
+            blocks,
+            domains,
+            removed_domains,
+            peers: peers.into_iter().map(peer).collect(),
+            removed_peers,
+            endpoints,
+            node: (wanted.node != dump.node).then_some(wanted.node),
+            removed_endpoints: Vec::new(),
+            removed_blocks,
+            removed_rows,
+            removed_names,
+        }
     }
 
     /// Number of entries to write or delete.
@@ -182,7 +198,7 @@ pub fn fits<E: From<Full>>(
     Ok(())
 }
 
-/// A state as content of the tables.
+/// Encodes a state as the content of the tables.
 pub fn encode(state: &PolicyState) -> PolicyDump {
     PolicyDump {
         names: state.names.clone(),
@@ -213,6 +229,7 @@ pub fn encode(state: &PolicyState) -> PolicyDump {
 
 type Diff<K, V> = (Vec<(K, V)>, Vec<K>);
 
+/// The entries to write, and the keys to delete.
 fn diff<K: Ord + Clone, V: PartialEq + Clone>(
     wanted: &BTreeMap<K, V>,
     current: &BTreeMap<K, V>,
@@ -230,11 +247,13 @@ fn diff<K: Ord + Clone, V: PartialEq + Clone>(
 }
 
 fn encode_key(key: &RowKey) -> PolicyPrefix {
+    // Protocol 0 stands for all, so the prefix ends after the peer.
     let bits = if key.ports.proto == 0 {
         POLICY_BITS_PEER
     } else {
         POLICY_BITS_PROTO + u32::from(key.ports.bits)
     };
+
     let direction = match key.direction {
         Direction::Ingress => POLICY_INGRESS,
         Direction::Egress => POLICY_EGRESS,

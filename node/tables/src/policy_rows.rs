@@ -12,6 +12,7 @@ use skep_abi::{
 };
 use skep_netmodel::{Enforcement, Ports};
 
+use crate::difference::{Difference, compare};
 use crate::policy::encode;
 use crate::prefix::prefix_text;
 use crate::{PolicyDump, Show as _};
@@ -55,33 +56,6 @@ pub struct IdentityEntry {
     pub enforced: String,
 }
 
-/// A difference between the desired and the actual content of a table.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Difference {
-    /// Name of the map.
-    pub table: &'static str,
-    /// The element.
-    pub key: String,
-    /// The desired value; empty if the element should not exist.
-    pub desired: String,
-    /// The actual value; empty if the element does not exist.
-    pub actual: String,
-}
-
-impl Difference {
-    /// For a table whose desired content is not known yet.
-    pub fn unknown(table: &'static str) -> Self {
-        let key = "all".to_owned();
-        let desired = "not all objects are known yet".to_owned();
-        Self {
-            table,
-            key,
-            desired,
-            actual: "previous state".to_owned(),
-        }
-    }
-}
-
 /// The policies' rules in all rows, with their hits, sorted by their texts.
 pub fn decode_policy(dump: &PolicyDump, hits: &BTreeMap<RuleKey, u64>) -> Vec<PolicyEntry> {
     let rules = dump
@@ -100,6 +74,8 @@ pub fn decode_policy(dump: &PolicyDump, hits: &BTreeMap<RuleKey, u64>) -> Vec<Po
             ..decode_rule(prefix, rule, &dump.names)
         }
     };
+
+    // Policy 0 is an empty slot, or the default that no policy has set.
     let mut entries: Vec<PolicyEntry> = rules
         .filter(|(_, rule)| rule.policy != 0)
         .map(entry)
@@ -158,13 +134,13 @@ fn decode_rule(
     let key = &prefix.key;
     PolicyEntry {
         subject_id: key.subject,
-        subject: text(names, key.subject),
+        subject: id_text(names, key.subject),
         direction: direction_text(key.direction),
         peer_id: key.peer,
-        peer: text(names, key.peer),
+        peer: id_text(names, key.peer),
         ports: decode_ports(prefix).to_string(),
         verdict: action_text(rule),
-        rule: rule_text(rule, &text(names, rule.policy), key.direction),
+        rule: rule_text(rule, &id_text(names, rule.policy), key.direction),
         hits: 0,
     }
 }
@@ -181,7 +157,8 @@ pub(crate) fn decode_ports(prefix: &PolicyPrefix) -> Ports {
     }
 }
 
-pub(crate) fn text(names: &BTreeMap<u32, String>, id: u32) -> String {
+/// The name of a policy id, or the meaning of a reserved one.
+pub(crate) fn id_text(names: &BTreeMap<u32, String>, id: u32) -> String {
     match id {
         PEER_ANYONE => "anyone".to_owned(),
         PEER_ANY_POD => "any pod".to_owned(),
@@ -199,7 +176,7 @@ pub fn decode_identities(dump: &PolicyDump) -> Vec<IdentityEntry> {
         .map(|(address, &(id, namespace_id))| IdentityEntry {
             address: address.to_string(),
             id,
-            labels: text(&dump.names, id),
+            labels: id_text(&dump.names, id),
             namespace_id,
             enforced: dump
                 .endpoints
@@ -210,7 +187,7 @@ pub fn decode_identities(dump: &PolicyDump) -> Vec<IdentityEntry> {
     let blocks = dump.blocks.iter().map(|(block, &id)| IdentityEntry {
         address: block_text(block),
         id,
-        labels: text(&dump.names, id),
+        labels: id_text(&dump.names, id),
         namespace_id: 0,
         enforced: String::new(),
     });
@@ -231,6 +208,7 @@ pub(crate) fn block_text(block: &BlockPrefix) -> String {
 /// All differences between a state and the tables.
 pub fn verify_policy(state: &skep_netmodel::PolicyState, actual: &PolicyDump) -> Vec<Difference> {
     let wanted = encode(state);
+    // Stale entries can only be named by the texts in the kernel.
     let mut names = actual.names.clone();
     names.extend(wanted.names.clone());
     let row = |key: &PolicyPrefix, row: &PolicyRow| {
@@ -243,16 +221,18 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, actual: &PolicyDump) ->
             row.show(),
         )
     };
+
     let mut found = Vec::new();
     compare("POLICY", &wanted.rows, &actual.rows, row, &mut found);
     let peer = |address: &Ip, ids: &(u32, u32)| {
         (
             address.to_string(),
-            format!("{} in {}", text(&names, ids.0), text(&names, ids.1)),
+            format!("{} in {}", id_text(&names, ids.0), id_text(&names, ids.1)),
         )
     };
+
     compare("IDENTITIES", &wanted.peers, &actual.peers, peer, &mut found);
-    let block = |block: &BlockPrefix, id: &u32| (block_text(block), text(&names, *id));
+    let block = |block: &BlockPrefix, id: &u32| (block_text(block), id_text(&names, *id));
     compare("BLOCKS", &wanted.blocks, &actual.blocks, block, &mut found);
     let endpoint = |address: &IpAddr, flags: &EndpointFlags| {
         (
@@ -260,6 +240,7 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, actual: &PolicyDump) ->
             format!("enforced {}", decode_enforcement(*flags)),
         )
     };
+
     let node = |(): &(), flags: &EndpointFlags| {
         (
             "node policy".to_owned(),
@@ -273,6 +254,7 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, actual: &PolicyDump) ->
         node,
         &mut found,
     );
+
     compare(
         "ENDPOINTS",
         &wanted.endpoints,
@@ -280,6 +262,7 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, actual: &PolicyDump) ->
         endpoint,
         &mut found,
     );
+
     compare(
         "DOMAINS",
         &wanted.domains,
@@ -287,6 +270,7 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, actual: &PolicyDump) ->
         |pattern, id| (pattern.clone(), id.to_string()),
         &mut found,
     );
+
     compare(
         "NAMES",
         &wanted.names,
@@ -295,37 +279,6 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, actual: &PolicyDump) ->
         &mut found,
     );
     found
-}
-
-fn compare<K: Ord, V: PartialEq>(
-    table: &'static str,
-    wanted: &BTreeMap<K, V>,
-    actual: &BTreeMap<K, V>,
-    show: impl Fn(&K, &V) -> (String, String),
-    found: &mut Vec<Difference>,
-) {
-    for (key, value) in wanted {
-        let holds = actual.get(key);
-        if holds != Some(value) {
-            let (text, desired) = show(key, value);
-            let actual = holds.map(|holds| show(key, holds).1).unwrap_or_default();
-            found.push(Difference {
-                table,
-                key: text,
-                desired,
-                actual,
-            });
-        }
-    }
-    for (key, value) in actual.iter().filter(|(key, _)| !wanted.contains_key(*key)) {
-        let (text, holds) = show(key, value);
-        found.push(Difference {
-            table,
-            key: text,
-            desired: String::new(),
-            actual: holds,
-        });
-    }
 }
 
 #[cfg(test)]

@@ -63,6 +63,7 @@ impl Ranges {
         if range.len == 0 {
             return true;
         }
+
         let Some(end) = range.base.checked_add(range.len) else {
             return false;
         };
@@ -72,6 +73,7 @@ impl Ranges {
         if end > base + len {
             return false;
         }
+
         self.remove_free(base, len);
         self.insert_free(Range {
             base,
@@ -89,7 +91,9 @@ impl Ranges {
         if range.len == 0 {
             return;
         }
+
         let mut joined = range;
+        // Merging with the free ranges before and after keeps room for long lists.
         if let Some((&base, &len)) = self.by_base.range(..range.base).next_back()
             && base + len == range.base
         {
@@ -99,6 +103,7 @@ impl Ranges {
                 len: joined.len + len,
             };
         }
+
         let end = range.base + range.len;
         if let Some(&len) = self.by_base.get(&end) {
             self.remove_free(end, len);
@@ -155,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_are_joined() {
+    fn neighbors_are_joined() {
         let mut ranges = Ranges::new(10);
         let a = ranges.allocate(4).unwrap();
         let b = ranges.allocate(4).unwrap();

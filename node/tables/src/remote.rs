@@ -46,8 +46,10 @@ pub fn plan_remotes(specs: &[RemoteSpec], dump: &RemoteDump) -> Result<RemotePla
     let mut taken: BTreeSet<u32> = dump.names.keys().copied().collect();
     let mut free = (1..).filter(|id| !dump.names.contains_key(id));
     let mut wanted: BTreeMap<PrefixKey, Remote> = BTreeMap::new();
+
     for spec in specs {
         let id = match (spec.name.as_str(), ids.get(spec.name.as_str())) {
+            // A prefix that an operator has listed belongs to no node.
             ("", _) => 0,
             (_, Some(&id)) => id,
             (name, None) => {
@@ -60,6 +62,7 @@ pub fn plan_remotes(specs: &[RemoteSpec], dump: &RemoteDump) -> Result<RemotePla
         };
         wanted.insert(key_of(spec), row_of(spec, id));
     }
+
     let current: BTreeMap<PrefixKey, Remote> = dump.remotes.iter().copied().collect();
     plan.remotes = wanted
         .iter()

@@ -86,6 +86,7 @@ impl Tables {
         let mut names: BTreeMap<u32, String> = BTreeMap::new();
         let mut seen = BTreeSet::new();
         for (id, name) in &dump.names {
+            // A plan that was only partly applied may have left two ids with one name.
             let name = if seen.insert(name) {
                 name.clone()
             } else {
@@ -93,6 +94,7 @@ impl Tables {
             };
             names.insert(*id, name);
         }
+
         let mut by_id: BTreeMap<u32, BTreeMap<SvcKey, Svc>> =
             names.keys().map(|&id| (id, BTreeMap::new())).collect();
         for (key, frontend) in &dump.frontends {
@@ -119,6 +121,7 @@ impl Tables {
             let name = names.remove(&id).unwrap_or_else(|| unnamed(id));
             tables.services.insert(name, entry);
         }
+
         let last = by_id.last_key_value().map_or(0, |(&id, _)| id);
         let free = (1..=last).filter(|id| !by_id.contains_key(id)).collect();
         tables.ids = Ids { free, next: last };
@@ -134,12 +137,15 @@ impl Tables {
     ) -> ServiceEntry {
         let mut ranges: Vec<(Range, Range)> = Vec::new();
         let mut last = None;
+
         // Entries with the same backends differ in whether they use the Maglev table. Those that do
         // come first.
         let (by_table, plain): (Vec<&Svc>, Vec<&Svc>) =
             frontends.values().partition(|frontend| frontend.slots > 0);
         for frontend in by_table.into_iter().chain(plain) {
             let range = range_of(frontend);
+
+            // Frontends share their ranges, and each is reserved once.
             if range.len > 0 && reserved.insert(range) && self.ranges.reserve(range) {
                 let table = table_range(frontend);
                 let table = if self.maglevs.reserve(table) {
@@ -151,6 +157,7 @@ impl Tables {
                 last = Some(frontend);
             }
         }
+
         let frontends = frontends
             .iter()
             .map(|(key, frontend)| (*key, *frontend))
@@ -162,9 +169,16 @@ impl Tables {
                 ..ServiceEntry::default()
             };
         };
+
         let list = dump.list(frontend);
-        let whole = list.iter().all(|row| row.service == id) && dump.is_table_valid(frontend);
-        let rows = if whole { list.into() } else { Arc::default() };
+        let is_intact = list.iter().all(|row| row.service == id) && dump.is_table_valid(frontend);
+        // Empty rows differ from any spec, so the next plan writes the list again.
+        let rows = if is_intact {
+            list.into()
+        } else {
+            Arc::default()
+        };
+
         ServiceEntry {
             id,
             range,
@@ -174,7 +188,6 @@ impl Tables {
             older: ranges,
             rows,
             frontends,
-            ..ServiceEntry::default()
         }
     }
 }

@@ -142,12 +142,14 @@ impl<M: ServiceMap> AnyServiceMap for M {
         let mut texts = BTreeMap::<M::Key, (String, String)>::new();
         for spec in specs {
             let name = spec.name.to_string();
+
             // A service that is missing has no id yet.
             let id = ids.get(name.as_str()).copied().unwrap_or(0);
             for (key, value) in M::entries(spec, id) {
                 texts.entry(key).or_default().0 = M::summarize(&value, &name);
             }
         }
+
         for (key, value) in decode::<M>(dump) {
             let name = names.get(&M::owner(&key, &value)).unwrap_or(&"?");
             texts.entry(key).or_default().1 = M::summarize(&value, name);

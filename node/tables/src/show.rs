@@ -88,6 +88,7 @@ impl Show for SvcKey {
         if *self == SvcKey::address(self.addr) {
             return format!("{} (wildcard)", self.addr);
         }
+
         if *self == SvcKey::external_address(self.addr) {
             return format!("{} (wildcard from outside)", self.addr);
         }
@@ -96,6 +97,7 @@ impl Show for SvcKey {
         } else {
             ""
         };
+
         format!(
             "{}/{}{scope}",
             end(&self.addr, self.port),
@@ -109,6 +111,7 @@ impl Show for Svc {
         if self.flags.contains(SvcFlags::ADDRESS) {
             return "other ports are refused".to_owned();
         }
+
         let mut text = format!(
             "service {}, rows from {}, {} active",
             self.service, self.base, self.active
@@ -116,18 +119,21 @@ impl Show for Svc {
         if self.terminating > 0 {
             text += &format!(", {} inactive", self.terminating);
         }
+
         if self.affinity_timeout_s > 0 {
             text += &format!(", affinity {} s", self.affinity_timeout_s);
         }
         if decode_algorithm(self) != Algorithm::Random {
             text += &format!(", {}", decode_algorithm(self).name());
         }
+
         if self.slots > 0 {
             text += &format!(", table rows from {}, {} slots", self.maglev, self.slots);
         }
         if let Some(phase) = decode_phase(self) {
             text += &format!(", scales to zero: {}", phase.name());
         }
+
         if self.flags.contains(SvcFlags::DSR) {
             text += ", direct server return";
         }
@@ -152,6 +158,7 @@ impl Show for Backend {
             BackendState::Ejected(reason) => format!(", ejected ({})", reason.name()),
             BackendState::Terminating => ", terminating".to_owned(),
         };
+
         format!(
             "{}/{} of service {}{weight}{tier}{state}",
             end(&self.addr, self.port),
@@ -313,6 +320,7 @@ impl Show for RoutePrefix {
             gateway,
             dst,
         } = self.key;
+
         let via = if gateway.is_none() {
             String::new()
         } else {

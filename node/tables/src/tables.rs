@@ -83,7 +83,14 @@ struct Allocated<'a> {
     maglev: Range,
     slots: u32,
     /// Whether the ranges are new.
-    fresh: bool,
+    is_new: bool,
+}
+
+/// The rows that could not be allocated.
+#[derive(Default)]
+struct Shortage {
+    backends: u32,
+    maglev: u32,
 }
 
 impl Tables {
@@ -115,6 +122,7 @@ impl Tables {
     /// # Errors
     /// A map is too small. Nothing has changed.
     pub fn plan_changes(&mut self, changes: &[Change]) -> Result<Plan, Full> {
+        // Only the last change of each service counts.
         let mut last: BTreeMap<String, &Change> = BTreeMap::new();
         for change in changes {
             last.insert(change.name().to_string(), change);
@@ -148,6 +156,7 @@ impl Tables {
             .filter(|name| !specs.contains_key(*name))
             .cloned()
             .collect();
+        // A restore may have found wildcard entries without a service, or the reverse.
         self.addresses.touch_all();
         self.plan(specs, removed)
     }
@@ -183,6 +192,7 @@ impl Tables {
         let wanted = self.allocate(specs)?;
         let mut plan = Plan::default();
         let mut orphans = Vec::new();
+
         for name in removed {
             self.end_edits(&name);
             let Some(entry) = self.services.remove(&name) else {
@@ -204,6 +214,7 @@ impl Tables {
         for map in &mut self.service_maps {
             map.plan_changes(&changed, &mut plan);
         }
+
         for want in wanted {
             self.set(want, &mut plan, &mut orphans);
         }
@@ -218,6 +229,7 @@ impl Tables {
                 plan.removed_frontends.push(key);
             }
         }
+
         self.addresses.plan_changes(&mut plan);
 
         // The ids are freed last, because they tell the owners of addresses apart.
@@ -231,51 +243,35 @@ impl Tables {
         specs: impl IntoIterator<Item = (String, &'a ServiceSpec)>,
     ) -> Result<Vec<Allocated<'a>>, Full> {
         let mut wanted = Vec::new();
-        let mut new_frontends = HashSet::new();
-
-        let mut short = 0;
-        let mut short_maglev = 0;
+        let mut shortage = Shortage::default();
         for (name, spec) in specs {
-            new_frontends.extend(
-                keys(spec)
-                    .map(|(key, _)| key)
-                    .filter(|key| !self.frontends.contains_key(key)),
-            );
-            let whole = keys(spec).filter_map(|(key, flags)| wildcard(&key, flags));
-            new_frontends.extend(whole.filter(|key| !self.addresses.has(key)));
-
             self.end_edits(&name);
             let current = self.services.get(&name);
             let id = current.map_or_else(|| self.ids.allocate(), |it| it.id);
             let rows = encode_rows(spec, id);
             let slots = spec.slots().max().unwrap_or(0);
             let is_hashed = spec.options.algorithm.is_hashed();
-            if let Some(ServiceEntry { range, maglev, .. }) = current.filter(|it| {
-                it.rows == rows && it.slots == slots && (slots == 0 || it.is_hashed == is_hashed)
-            }) {
-                wanted.push(Allocated {
-                    spec,
-                    name,
-                    id,
-                    rows,
-                    range: *range,
-                    maglev: *maglev,
-                    slots,
-                    fresh: false,
-                });
-                continue;
-            }
-            let table_rows = slots.div_ceil(MaglevRow::SLOTS as u32);
-            let range = self.ranges.allocate(rows.len() as u32);
-            let maglev = self.maglevs.allocate(table_rows);
-            short += if range.is_none() {
-                rows.len() as u32
-            } else {
-                0
+
+            // An unchanged list keeps its ranges, so that only the frontends are written.
+            let unchanged = current.filter(|entry| {
+                let is_same_table =
+                    entry.slots == slots && (slots == 0 || entry.is_hashed == is_hashed);
+                entry.rows == rows && is_same_table
+            });
+            let (range, maglev) = match unchanged {
+                Some(entry) => (entry.range, entry.maglev),
+                None => {
+                    let table_rows = slots.div_ceil(MaglevRow::SLOTS as u32);
+                    (
+                        allocate_or_count(
+                            &mut self.ranges,
+                            rows.len() as u32,
+                            &mut shortage.backends,
+                        ),
+                        allocate_or_count(&mut self.maglevs, table_rows, &mut shortage.maglev),
+                    )
+                }
             };
-            short_maglev += if maglev.is_none() { table_rows } else { 0 };
-            let range = range.unwrap_or_default();
-            let maglev = maglev.unwrap_or_default();
             wanted.push(Allocated {
                 spec,
                 name,
@@ -284,56 +280,18 @@ impl Tables {
                 range,
                 maglev,
                 slots,
-                fresh: true,
+                is_new: unchanged.is_none(),
             });
         }
-        let frontends = (self.frontends.len() + self.addresses.len() + new_frontends.len()) as u32;
 
-        let Limits { rows, maglev, .. } = self.limits;
-        let needed = |all: u32, ranges: &Ranges, short: u32| {
-            (all - ranges.free_rows()).saturating_add(short)
-        };
-        let maps = [
-            (
-                short > 0,
-                BACKENDS.name,
-                rows,
-                needed(rows, &self.ranges, short),
-            ),
-            (
-                short_maglev > 0,
-                MAGLEV.name,
-                maglev,
-                needed(maglev, &self.maglevs, short_maglev),
-            ),
-            // New entries are written before old ones are deleted, so both need room.
-            (
-                frontends > self.limits.frontends,
-                SVC.name,
-                self.limits.frontends,
-                frontends,
-            ),
-        ];
-        let full = maps
-            .into_iter()
-            .filter(|map| map.0)
-            .map(|(_, map, capacity, needed)| Full {
-                map,
-                capacity,
-                needed,
-            });
-        let changed = changed_specs(&wanted);
-        let others = self
-            .service_maps
-            .iter()
-            .filter_map(|map| map.check_room(&changed).err());
-        let mut full = full.chain(others);
+        let mut full = self.full_maps(&wanted, &shortage).into_iter();
         let first = full.next();
         self.also_full = full.collect();
         match first {
             None => Ok(wanted),
             Some(full) => {
-                for want in wanted.into_iter().filter(|want| want.fresh) {
+                // No program has seen these ranges, so they need no grace period.
+                for want in wanted.into_iter().filter(|want| want.is_new) {
                     self.ranges.release(want.range);
                     self.maglevs.release(want.maglev);
                     if !self.services.contains_key(&want.name) {
@@ -345,103 +303,112 @@ impl Tables {
         }
     }
 
+    /// The maps that are too small for these services.
+    fn full_maps(&self, wanted: &[Allocated<'_>], shortage: &Shortage) -> Vec<Full> {
+        let mut full = Vec::new();
+        // Fragmented arrays can be full although they have enough free rows.
+        for (map, capacity, ranges, short) in [
+            (
+                BACKENDS.name,
+                self.limits.rows,
+                &self.ranges,
+                shortage.backends,
+            ),
+            (
+                MAGLEV.name,
+                self.limits.maglev,
+                &self.maglevs,
+                shortage.maglev,
+            ),
+        ] {
+            if short > 0 {
+                let needed = (capacity - ranges.free_rows()).saturating_add(short);
+                full.push(Full {
+                    map,
+                    capacity,
+                    needed,
+                });
+            }
+        }
+
+        let mut added = HashSet::new();
+        for (key, flags) in wanted.iter().flat_map(|want| keys(want.spec)) {
+            if !self.frontends.contains_key(&key) {
+                added.insert(key);
+            }
+            added.extend(wildcard(&key, flags).filter(|key| !self.addresses.has(key)));
+        }
+
+        // New entries are written before old ones are deleted, so both need room.
+        let needed = self.frontends.len() + self.addresses.len() + added.len();
+        full.extend(Full::check(SVC.name, self.limits.frontends, needed).err());
+
+        let changed = changed_specs(wanted);
+        for map in &self.service_maps {
+            full.extend(map.check_room(&changed).err());
+        }
+        full
+    }
+
+    /// Plans one new or changed service. The keys that it gives up are added to `orphans`.
     fn set(&mut self, want: Allocated<'_>, plan: &mut Plan, orphans: &mut Vec<(SvcKey, u32)>) {
         let former = self.services.remove(&want.name);
         let id = want.id;
         if former.is_none() {
             plan.names.push((id, want.name.clone()));
         }
+
         let is_hashed = want.spec.options.algorithm.is_hashed();
-        let terminating = want
-            .rows
-            .iter()
-            .filter(|row| !row.flags.is_active())
-            .count() as u32;
-        let frontends: BTreeMap<SvcKey, Svc> = keys(want.spec)
-            .zip(want.spec.slots())
-            .map(|((key, flags), slots)| {
-                let frontend = Svc {
-                    service: id,
-                    flags,
-                    base: want.range.base,
-                    active: want.rows.len() as u32 - terminating,
-                    terminating,
-                    affinity_timeout_s: want.spec.affinity_timeout_s,
-                    maglev: if slots == 0 { 0 } else { want.maglev.base },
-                    slots,
-                };
-                (key, frontend)
-            })
-            .collect();
+        let frontends = want.frontends();
         for (key, frontend) in &frontends {
-            let same = former.as_ref().is_some_and(|former| {
-                former
-                    .frontends
-                    .binary_search_by_key(key, |it| it.0)
-                    .is_ok_and(|at| former.frontends[at].1 == *frontend)
-            });
-            if !same
-                || self
-                    .frontends
-                    .get(key)
-                    .is_none_or(|(owner, _)| *owner != id)
-            {
+            let is_unchanged =
+                former.as_ref().and_then(|former| former.frontend(key)) == Some(frontend);
+            // Another service may have overwritten the entry since.
+            let is_own = self
+                .frontends
+                .get(key)
+                .is_some_and(|(owner, _)| *owner == id);
+            if !is_unchanged || !is_own {
                 self.assign_frontend(*key, id, frontend.flags);
                 plan.frontends.push((*key, *frontend));
             }
         }
-        if want.fresh && want.range.len > 0 {
+
+        if want.is_new && want.range.len > 0 {
             plan.rows.push((want.range.base, Arc::clone(&want.rows)));
         }
-        if want.fresh && want.slots > 0 {
+        if want.is_new && want.slots > 0 {
             plan.tables.push((
                 want.maglev.base,
                 table_of(&want.rows, want.slots, is_hashed),
             ));
         }
+
         let mut older = Vec::new();
-        if let Some(mut former) = former {
-            if !want.fresh {
-                older = std::mem::take(&mut former.older);
-            }
-            if want.fresh {
+        if let Some(former) = former {
+            let former_keys = former.frontends.iter().map(|(key, _)| *key);
+            let dropped = former_keys.filter(|key| !frontends.contains_key(key));
+            orphans.extend(dropped.map(|key| (key, id)));
+            if want.is_new {
                 self.retire(&former, plan);
-                plan.removed_backends.extend(removed_backends(
-                    &former,
-                    &want.rows,
-                    want.spec.options.reset,
-                ));
+                let removed = removed_backends(&former, &want.rows, want.spec.options.reset);
+                plan.removed_backends.extend(removed);
+            } else {
+                older = former.older;
             }
-            orphans.extend(
-                former
-                    .frontends
-                    .iter()
-                    .filter(|it| !frontends.contains_key(&it.0))
-                    .map(|it| (it.0, id)),
-            );
         }
-        let Allocated {
-            name,
-            rows,
-            range,
-            maglev,
-            slots,
-            ..
-        } = want;
-        let frontends = frontends.into_iter().collect();
-        self.services.insert(
-            name,
-            ServiceEntry {
-                id,
-                range,
-                maglev,
-                slots,
-                is_hashed,
-                older,
-                rows,
-                frontends,
-            },
-        );
+
+        let entry = ServiceEntry {
+            id,
+            range: want.range,
+            maglev: want.maglev,
+            slots: want.slots,
+            is_hashed,
+            older,
+            rows: want.rows,
+            frontends: frontends.into_iter().collect(),
+        };
+        self.services.insert(want.name, entry);
     }
 
     /// Assigns an entry to a service.
@@ -484,6 +451,48 @@ impl Ids {
             self.next
         })
     }
+}
+
+impl ServiceEntry {
+    fn frontend(&self, key: &SvcKey) -> Option<&Svc> {
+        let at = self
+            .frontends
+            .binary_search_by_key(key, |(key, _)| *key)
+            .ok()?;
+        Some(&self.frontends[at].1)
+    }
+}
+
+impl Allocated<'_> {
+    /// The service's entries in `SVC`.
+    fn frontends(&self) -> BTreeMap<SvcKey, Svc> {
+        let active = self.rows.iter().filter(|row| row.flags.is_active()).count() as u32;
+        let frontend = |flags, slots| Svc {
+            service: self.id,
+            flags,
+            base: self.range.base,
+            active,
+            terminating: self.rows.len() as u32 - active,
+            affinity_timeout_s: self.spec.affinity_timeout_s,
+            // Frontends that only serve the cluster may choose without the table.
+            maglev: if slots == 0 { 0 } else { self.maglev.base },
+            slots,
+        };
+
+        keys(self.spec)
+            .zip(self.spec.slots())
+            .map(|((key, flags), slots)| (key, frontend(flags, slots)))
+            .collect()
+    }
+}
+
+/// Allocates a range, or adds its length to `shortage`. The caller goes on after a failure, so that
+/// a map only has to grow once.
+fn allocate_or_count(ranges: &mut Ranges, len: u32, shortage: &mut u32) -> Range {
+    ranges.allocate(len).unwrap_or_else(|| {
+        *shortage += len;
+        Range::default()
+    })
 }
 
 fn changed_specs<'a>(wanted: &[Allocated<'a>]) -> Vec<(u32, &'a ServiceSpec)> {
@@ -537,6 +546,8 @@ pub fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, SvcFlags)> + '_
             .iter()
             .map(|map| map.frontend_flags(spec, frontend))
             .collect();
+        // With a local traffic policy, clients outside and inside the cluster have different
+        // entries.
         let is_split = spec.name.external && frontend.is_for_outside();
         (
             SvcKey {

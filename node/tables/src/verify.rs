@@ -3,106 +3,45 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use skep_abi::{SvcFlags, SvcKey};
+use skep_abi::{SVC, SvcFlags, SvcKey};
 use skep_netmodel::sleep::Phase;
 use skep_netmodel::{Algorithm, Backend, BackendState, FrontendAddress, Scope, ServiceSpec};
 
+use crate::difference::compare;
 use crate::service_map::SERVICE_MAPS;
 use crate::show::Show as _;
 use crate::{Difference, Dump, ServiceRow, decode_services};
 
-/// Text of an entry for a whole address.
-const WHOLE: &str = "rejects unknown ports";
+/// Text of a wildcard entry.
+const WILDCARD: &str = "rejects unknown ports";
 
 /// Text of an address of the node.
 const OWN: &str = "the node's own";
 
-/// All addresses of services whose backends differ.
+/// The frontends, and the entries of maps filled from Services, that differ from `specs`.
 pub fn verify_services<'a>(
     specs: impl IntoIterator<Item = &'a ServiceSpec>,
     actual: &Dump,
 ) -> Vec<Difference> {
-    let mut wanted: BTreeMap<String, String> = BTreeMap::new();
     let specs = Vec::from_iter(specs);
-    for spec in &specs {
-        for (frontend, slots) in spec.frontends.iter().zip(spec.slots()) {
-            let any: IpAddr = if spec.name.v6 {
-                Ipv6Addr::UNSPECIFIED.into()
-            } else {
-                Ipv4Addr::UNSPECIFIED.into()
-            };
-            let address = frontend.address.ip().unwrap_or(any);
-            let scope = if frontend.scope == Scope::Internal {
-                "internal"
-            } else {
-                "external"
-            };
-            let key = format!("{address} {}/{} {scope}", frontend.port, spec.protocol);
-            let list = list(
-                spec.backends.iter().map(|backend| (*backend, "")).collect(),
-                spec.options.algorithm,
-            );
-            let closed = matches!(frontend.address, FrontendAddress::Balancer(_));
-            let mut sources: Vec<String> = spec
-                .sources
-                .iter()
-                .filter(|_| closed)
-                .map(ToString::to_string)
-                .collect();
-            sources.sort_unstable();
-            let rest = format!(
-                "{}{}{}",
-                only_from(&sources),
-                with(
-                    spec.options.algorithm,
-                    spec.options.sleep.map(|it| it.phase)
-                ),
-                by_table(spec.options.algorithm, slots, true)
-            );
-            wanted.insert(key, format!("{} to [{list}]{rest}", spec.name));
-            let wildcard = if frontend.address.is_internal() {
-                SvcKey::address
-            } else {
-                SvcKey::external_address
-            };
-            wanted.extend(
-                frontend
-                    .address
-                    .ip()
-                    .map(|ip| (wildcard(ip.into()).show(), WHOLE.to_owned())),
-            );
-        }
-    }
-    let rows = decode_services(actual, |_| None);
-    let whole = actual
-        .frontends
-        .iter()
-        .filter(|(_, frontend)| frontend.flags.contains(SvcFlags::ADDRESS));
-    let whole = whole.map(|(key, _)| (key.show(), WHOLE.to_owned()));
-    let found: BTreeMap<String, String> = rows.iter().map(row).chain(whole).collect();
     let mut differences: Vec<Difference> = SERVICE_MAPS
         .iter()
         .flat_map(|map| map.verify(&specs, actual))
         .collect();
-    for (key, desired) in &wanted {
-        let holds = found.get(key).cloned().unwrap_or_default();
-        if holds != *desired {
-            differences.push(Difference {
-                table: "SVC",
-                key: key.clone(),
-                desired: desired.clone(),
-                actual: holds,
-            });
-        }
-    }
-    for (key, holds) in found.iter().filter(|(key, _)| !wanted.contains_key(*key)) {
-        differences.push(Difference {
-            table: "SVC",
-            key: key.clone(),
-            desired: String::new(),
-            actual: holds.clone(),
-        });
-    }
+
+    // Ids and rows depend on the node's history, so frontends are compared by their texts.
+    let desired: BTreeMap<String, String> =
+        specs.iter().flat_map(|spec| spec_texts(spec)).collect();
+    let wildcards = actual
+        .frontends
+        .iter()
+        .filter(|(_, frontend)| frontend.flags.contains(SvcFlags::ADDRESS))
+        .map(|(key, _)| (key.show(), WILDCARD.to_owned()));
+    let rows = decode_services(actual, |_| None);
+    let found: BTreeMap<String, String> = rows.iter().map(row_text).chain(wildcards).collect();
+
+    let show = |key: &String, text: &String| (key.clone(), text.clone());
+    compare(SVC.name, &desired, &found, show, &mut differences);
     differences
 }
 
@@ -115,6 +54,7 @@ pub fn verify_node_addresses(wanted: &[IpAddr], actual: &[IpAddr]) -> Vec<Differ
             .filter(|address| !other.contains(address))
             .collect()
     };
+
     let one = |address: IpAddr, desired: &str, actual: &str| Difference {
         table: "NODE_ADDRS",
         key: address.to_string(),
@@ -130,8 +70,55 @@ pub fn verify_node_addresses(wanted: &[IpAddr], actual: &[IpAddr]) -> Vec<Differ
     missing.chain(stale).collect()
 }
 
-/// Backends with remarks. Without a hash, it only matters that the active ones come first.
+/// The key and the value of each entry that a service needs in `SVC`, as text.
+fn spec_texts(spec: &ServiceSpec) -> Vec<(String, String)> {
+    let algorithm = spec.options.algorithm;
+    let backends = list(
+        spec.backends.iter().map(|backend| (*backend, "")).collect(),
+        algorithm,
+    );
+    let options = with(algorithm, spec.options.sleep.map(|sleep| sleep.phase));
+    let mut sources: Vec<String> = spec.sources.iter().map(ToString::to_string).collect();
+    sources.sort_unstable();
+    let any: IpAddr = if spec.name.v6 {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
+    };
+
+    let mut texts = Vec::new();
+    for (frontend, slots) in spec.frontends.iter().zip(spec.slots()) {
+        let address = frontend.address.ip().unwrap_or(any);
+        let scope = match frontend.scope {
+            Scope::Internal => "internal",
+            Scope::External => "external",
+        };
+        let clients = match frontend.address {
+            FrontendAddress::Balancer(_) => only_from(&sources),
+            _ => String::new(),
+        };
+        let table = by_table(algorithm, slots, true);
+        texts.push((
+            format!("{address} {}/{} {scope}", frontend.port, spec.protocol),
+            format!("{} to [{backends}]{clients}{options}{table}", spec.name),
+        ));
+
+        // A node port has no address, and so no wildcard entry.
+        if let Some(ip) = frontend.address.ip() {
+            let key = if frontend.address.is_internal() {
+                SvcKey::address(ip.into())
+            } else {
+                SvcKey::external_address(ip.into())
+            };
+            texts.push((key.show(), WILDCARD.to_owned()));
+        }
+    }
+    texts
+}
+
+/// The text of backends, each with a remark.
 fn list(mut backends: Vec<(Backend, &str)>, algorithm: Algorithm) -> String {
+    // Edits reorder a list. Without a hash, it only matters that active backends come first.
     if !algorithm.is_hashed() {
         let is_active = |backend: Backend| backend.state == BackendState::Active;
         backends
@@ -154,8 +141,8 @@ fn only_from(sources: &[String]) -> String {
     }
 }
 
-fn by_table(algorithm: Algorithm, slots: u32, right: bool) -> String {
-    match (slots, right) {
+fn by_table(algorithm: Algorithm, slots: u32, is_valid: bool) -> String {
+    match (slots, is_valid) {
         (0, _) => String::new(),
         // The size of an edited table depends on its history.
         (_, true) if !algorithm.is_hashed() => " by weight".to_owned(),
@@ -175,10 +162,11 @@ fn with(algorithm: Algorithm, sleep: Option<Phase>) -> String {
     }
 }
 
-fn row(row: &ServiceRow) -> (String, String) {
+/// The key and the value of an entry of `SVC`, as text.
+fn row_text(row: &ServiceRow) -> (String, String) {
     let backends = row.backends.iter().map(|one| {
         // A row of another service is a difference, even with the same address.
-        let strange = if one.service_id == row.id {
+        let remark = if one.service_id == row.id {
             ""
         } else {
             " of another service"
@@ -192,9 +180,10 @@ fn row(row: &ServiceRow) -> (String, String) {
                 weight: one.weight,
                 tier: one.tier,
             },
-            strange,
+            remark,
         )
     });
+
     let list = list(backends.collect(), row.algorithm);
     let key = format!(
         "{} {}/{} {}",

@@ -47,7 +47,7 @@ pub(super) fn approval(csr: &CertificateSigningRequest, node: Option<&Node>) -> 
     let Ok(request) = CertificateRequest::from_pem(&csr.spec.request.0) else {
         return Verdict::Ignore;
     };
-    if !is_of_a_node(&request) {
+    if !belongs_to_node(&request) {
         return Verdict::Ignore;
     }
     let user = csr.spec.username.as_deref().unwrap_or_default();
@@ -75,7 +75,7 @@ pub(super) fn approval(csr: &CertificateSigningRequest, node: Option<&Node>) -> 
     }
 }
 
-fn is_of_a_node(request: &CertificateRequest) -> bool {
+fn belongs_to_node(request: &CertificateRequest) -> bool {
     request.organizations == [NODES]
         && request.emails.is_empty()
         && request.uris.is_empty()
@@ -97,7 +97,7 @@ fn has_usages(csr: &CertificateSigningRequest, purpose: &str) -> bool {
 
 pub(super) fn is_for_client(csr: &CertificateSigningRequest, request: &CertificateRequest) -> bool {
     let nameless = request.dns_names.is_empty() && request.addresses.is_empty();
-    is_of_a_node(request) && nameless && has_usages(csr, "client auth")
+    belongs_to_node(request) && nameless && has_usages(csr, "client auth")
 }
 
 pub(super) fn is_for_serving(
@@ -105,7 +105,7 @@ pub(super) fn is_for_serving(
     request: &CertificateRequest,
 ) -> bool {
     let named = !request.dns_names.is_empty() || !request.addresses.is_empty();
-    is_of_a_node(request) && named && has_usages(csr, "server auth")
+    belongs_to_node(request) && named && has_usages(csr, "server auth")
 }
 
 /// Whether the Node has every name and address of the request.

@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::loader::uplink::InterfaceSpec;
 use crate::loader::{attach, uplink};
 
-/// Addresses of secondary interfaces in `NODE_ADDRS`. Masquerading to further ones is only slower.
+/// Addresses of secondary interfaces in `NODE_ADDRS`. Further ones take a slower path.
 const SECONDARY_MAX: usize = 512;
 
 impl Datapath {
@@ -28,12 +28,10 @@ impl Datapath {
                 .iter()
                 .any(|interface| interface.ifindex == ifindex)
         };
+
         attach::retain_uplinks(&self.pins, is_served)?;
-        for (ifindex, _) in table.dump()? {
-            if !is_served(ifindex) {
-                table.delete(&ifindex)?;
-            }
-        }
+        table.retain(|ifindex| is_served(*ifindex))?;
+
         let secondary = || interfaces.iter().filter(|interface| interface.is_secondary);
         state.config.secondary_interfaces = secondary().fold(0, |bits, interface| {
             bits | 1 << (interface.ifindex % u64::BITS)
@@ -41,20 +39,23 @@ impl Datapath {
         inspector.maps[CONFIG].put(&0, &state.config)?;
         let mut outcome = Ok(());
         state.interfaces.clear();
+
         for interface in interfaces {
             // The programs need the interface's row from the first packet on.
             let written = table.put(&interface.ifindex, &uplink::row(&state.config, interface));
-            state
-                .interfaces
-                .extend(written.is_ok().then(|| interface.clone()));
+            if written.is_ok() {
+                state.interfaces.push(interface.clone());
+            }
             outcome = outcome.and(uplink::tolerate(interface, written));
         }
+
         let addresses: Vec<_> = secondary()
             .flat_map(|interface| &interface.addresses)
             .copied()
             .take(SECONDARY_MAX)
             .collect();
         outcome = outcome.and(self.replace_addresses(NODE_SECONDARY, &addresses));
+
         // During a migration, interfaces keep the programs of the earlier version.
         if state.migration.is_none() {
             outcome = outcome.and(self.attach_points.attach_uplinks(&self.pins, &state));
@@ -71,7 +72,7 @@ impl Datapath {
         self.replace_addresses(NODE_OWN, addresses)
     }
 
-    /// Replaces the addresses of a kind. One of the node's own keeps its kind.
+    /// Replaces the addresses of one kind. The node's own addresses never change to another kind.
     fn replace_addresses(&self, kind: u32, addresses: &[IpAddr]) -> Result<(), Error> {
         let inspector = self.inspect();
         let table = &inspector.maps[NODE_ADDRS];

@@ -27,12 +27,12 @@ pub enum Gateway {
     Missing,
 }
 
-/// Multicast group memberships, so that interfaces receive IPv6 neighbour solicitations.
+/// Multicast group memberships, so that interfaces receive IPv6 neighbor solicitations.
 #[derive(Debug, Default)]
 pub struct Memberships(BTreeMap<(u32, Ipv6Addr), UdpSocket>);
 
 impl Datapath {
-    /// Answers ARP and neighbour discovery for exactly `addresses` on all interfaces, until `valid`
+    /// Answers ARP and neighbor discovery for exactly `addresses` on all interfaces, until `valid`
     /// has elapsed. Sends unsolicited announcements for the `fresh` ones. Call it in the node's
     /// network namespace.
     ///
@@ -62,33 +62,31 @@ impl Datapath {
             .saturating_add(valid)
             .as_nanos() as u64;
         let mut wanted = BTreeMap::new();
+
         for interface in &interfaces {
             let ifindex = interface.ifindex() as u32;
             let mac = interface.addr().unwrap_or_default();
-            let key = |address: &IpAddr| AnnouncedKey {
-                addr: (*address).into(),
-                ifindex,
+            let announced = Announced {
+                until_ns,
+                mac,
+                pad: [0; 2],
             };
-            wanted.extend(addresses.iter().map(|address| {
-                (
-                    key(address),
-                    Announced {
-                        until_ns,
-                        mac,
-                        pad: [0; 2],
+            for &address in addresses {
+                wanted.insert(
+                    AnnouncedKey {
+                        addr: address.into(),
+                        ifindex,
                     },
-                )
-            }));
+                    announced,
+                );
+            }
         }
+
         let inspector = self.inspect();
         let table = &inspector.maps[ANNOUNCED];
         table.retain(|key| wanted.contains_key(key))?;
-        table.put_all(
-            &wanted
-                .iter()
-                .map(|(key, value)| (*key, *value))
-                .collect::<Vec<_>>(),
-        )?;
+        table.put_all(&Vec::from_iter(wanted.clone()))?;
+
         // An interface that is down must not block announcements on the others.
         let sent = interfaces
             .iter()
@@ -104,7 +102,7 @@ impl Datapath {
     ///
     /// # Errors
     /// The map cannot be read.
-    pub fn is_of_a_node(&self, address: IpAddr) -> Result<bool, Error> {
+    pub fn belongs_to_node(&self, address: IpAddr) -> Result<bool, Error> {
         let current = self.inspect().maps[IPCACHE].get(&PrefixKey {
             bits: 128,
             addr: address.into(),
@@ -125,29 +123,25 @@ impl Datapath {
         let mut state = self.state();
         let inspector = self.inspect();
         let table = &inspector.maps[EGRESS];
+
         if is_all {
             table.retain(|key| changes.contains_key(&(*key).into()))?;
         }
         for (&pod, gateway) in changes {
-            match *gateway {
-                Some(Gateway::Here(addr)) => table.put(
-                    &pod.into(),
-                    &Egress {
-                        addr: addr.into(),
-                        via: Ip::NONE,
-                    },
-                )?,
-                Some(Gateway::Via(via)) => table.put(
-                    &pod.into(),
-                    &Egress {
-                        addr: Ip::NONE,
-                        via: via.into(),
-                    },
-                )?,
-                Some(Gateway::Missing) => table.put(&pod.into(), &Egress::default())?,
-                None => drop(table.delete(&pod.into())?),
-            }
+            let (addr, via) = match *gateway {
+                Some(Gateway::Here(addr)) => (addr.into(), Ip::NONE),
+                Some(Gateway::Via(via)) => (Ip::NONE, via.into()),
+                // An empty entry drops the pod's packets. Without one, they would be masqueraded.
+                Some(Gateway::Missing) => (Ip::NONE, Ip::NONE),
+                None => {
+                    table.delete(&pod.into())?;
+                    continue;
+                }
+            };
+            table.put(&pod.into(), &Egress { addr, via })?;
         }
+
+        // Programs skip the lookup without the flag. Only a full update shows that none is left.
         if changes.values().any(Option::is_some) {
             state.config.flags |= ConfigFlags::EGRESS;
         } else if is_all {
@@ -168,6 +162,7 @@ impl Memberships {
             .map(|key| (key.ifindex, group(key.addr)))
             .collect();
         self.0.retain(|it, _| wanted.contains(it));
+
         for (ifindex, group) in wanted {
             if let std::collections::btree_map::Entry::Vacant(place) =
                 self.0.entry((ifindex, group))
@@ -192,6 +187,7 @@ fn send_gratuitous(interface: &LinkAddr, addresses: &BTreeSet<IpAddr>) -> io::Re
     if addresses.is_empty() {
         return Ok(());
     }
+
     let raw = socket::socket(
         AddressFamily::Packet,
         SockType::Raw,
@@ -202,6 +198,7 @@ fn send_gratuitous(interface: &LinkAddr, addresses: &BTreeSet<IpAddr>) -> io::Re
         bytes: [0; REPLY_MAX],
         len: 0,
     };
+
     for &address in addresses {
         Solicitation::gratuitous(address.into())
             .answer(&interface.addr().unwrap_or_default(), &mut reply);

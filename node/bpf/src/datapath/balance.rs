@@ -15,7 +15,7 @@ use crate::kernel::ring::{next_item, watch_ring};
 /// Reads the backends that have accepted no connection for a while. There must be only one reader.
 pub struct Suspects(AsyncFd<RingBuf<MapData>>);
 
-/// The errors that the last [`Datapath::correct_connections`] has seen.
+/// The counting errors that the last [`Datapath::correct_connections`] has seen.
 #[derive(Debug, Default)]
 pub struct Drift(BTreeMap<BackendKey, i32>);
 
@@ -58,7 +58,7 @@ impl Datapath {
         watch_ring(&self.pins, &SUSPECTS).map(Suspects)
     }
 
-    /// Corrects `CONNECTIONS`, which is off after an upgrade or while it was full, and
+    /// Corrects `CONNECTIONS`, which drifts during an upgrade or while it is full, and
     /// deletes its unused entries. `count` is only called if there are entries.
     ///
     /// Connections come and go while they are counted. So only the part of an error that two calls
@@ -74,9 +74,12 @@ impl Datapath {
         let kernel = self.inspect();
         let former = std::mem::take(&mut drift.0);
         let table = &kernel.maps[CONNECTIONS];
+
+        // Counting lists all sockets, and most nodes have no Service with least connections.
         if table.next_batch(&mut None)?.0.is_empty() {
             return Ok(());
         }
+
         let open = count()?;
         for (backend, entry) in table.dump()? {
             let end = SocketAddr::new(backend.addr.into(), backend.port.get());
@@ -87,18 +90,16 @@ impl Datapath {
             let error = entry.saturating_sub(actual);
             let before = former.get(&backend).copied();
             let lasting = before.map_or(0, |before| error.clamp(before.min(0), before.max(0)));
+
+            // The backend has had no connection in two calls in a row.
             if (entry, actual, before) == (0, 0, Some(0)) {
                 table.delete(&backend)?;
                 continue;
             }
             if lasting != 0 {
-                table.put(
-                    &backend,
-                    &table
-                        .get(&backend)?
-                        .unwrap_or(entry)
-                        .saturating_sub(lasting),
-                )?;
+                // Programs may have changed the entry since the dump.
+                let current = table.get(&backend)?.unwrap_or(entry);
+                table.put(&backend, &current.saturating_sub(lasting))?;
             }
             drift.0.insert(backend, error - lasting);
         }

@@ -38,6 +38,7 @@ impl DebugLines {
         if busy.swap(true, Ordering::AcqRel) {
             return Err(Error::DebugBusy);
         }
+
         let exclusive = Exclusive(Arc::clone(busy));
         let sink = Sink::default();
         let logger = EbpfLogger::init_from_id_with_logger(program_id, sink.clone())
@@ -90,7 +91,7 @@ impl Datapath {
         let programs = Arc::clone(&self.state().programs);
         let info: sys::ProgInfo = sys::info(programs.get("connect4").as_fd())
             .context(|| "inspect program connect4".to_owned())?;
-        DebugLines::follow(info.id, &self.following)
+        DebugLines::follow(info.id, &self.has_debug_reader)
     }
 }
 

@@ -79,6 +79,7 @@ impl Datapath {
         if state.migration.is_some() && attach::has_pod(&self.pins, ifindex)? {
             return Ok(());
         }
+
         // A new attachment waits for an RCU grace period, which must not delay all other updates.
         let programs = Arc::clone(&state.programs);
         drop(state);
@@ -87,6 +88,7 @@ impl Datapath {
         if Arc::ptr_eq(&programs, &state.programs) {
             return Ok(());
         }
+
         // A map was resized meanwhile.
         attach::attach_pod(&self.pins, &state.programs, ifindex)
     }
@@ -114,6 +116,7 @@ fn upsert(maps: &Maps, spec: &EndpointSpec, flags: EndpointFlags) -> Result<u32,
         Some((_, existing)) => existing.id,
         None => free_id(maps)?,
     };
+
     maps[NAMES].put(
         &NameKey {
             kind: NAME_ENDPOINT,
@@ -121,6 +124,7 @@ fn upsert(maps: &Maps, spec: &EndpointSpec, flags: EndpointFlags) -> Result<u32,
         },
         &Name::new(&spec.pod),
     )?;
+
     let netns = netlink::peer_netns(spec.ifindex)
         .context(|| format!("inspect interface {}", spec.ifindex))?;
     let namespace =
@@ -136,9 +140,11 @@ fn upsert(maps: &Maps, spec: &EndpointSpec, flags: EndpointFlags) -> Result<u32,
         netns,
         namespace,
     };
+
     for key in &keys {
         maps[ENDPOINTS].put(key, &endpoint)?;
     }
+
     // A namespace that is gone has no sockets.
     let cookie = in_netns(&spec.netns, probe::netns_cookie).transpose()?;
     forget_netns(maps, id, cookie)?;

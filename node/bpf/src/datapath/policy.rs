@@ -28,6 +28,7 @@ impl Datapath {
         let start = Instant::now();
         let plan = PolicyPlan::of_delta(delta);
         let _writer = self.policy_writer.lock();
+        // Each failed round has made a map larger.
         while !self.write_policy(&plan, state)? {}
         Ok(Applied {
             ops: plan.ops(),
@@ -50,7 +51,8 @@ impl Datapath {
                 break plan;
             }
         };
-        // Endpoints that come later get their flags from here, and some may have come meanwhile.
+
+        // New endpoints get their flags from `enforced`, and some may have been added meanwhile.
         let all = PolicyPlan::of_state(state, &PolicyDump::default());
         self.with_growth(|locked, inspector| {
             locked.enforced = all.endpoints.iter().copied().collect();
@@ -65,21 +67,28 @@ impl Datapath {
         })
     }
 
-    /// Applies a plan. `false` if a map had to grow, and nothing is committed. Services do not wait
-    /// for the rows, whose maps nothing else writes or replaces.
+    /// Applies a plan. Returns `false` if a map had to grow; nothing is committed then.
+    ///
+    /// The rows are written without the state's lock, so that Services do not wait for them.
+    /// Nothing else writes or replaces their maps.
     fn write_policy(&self, plan: &PolicyPlan, state: &PolicyState) -> Result<bool, Error> {
         let is_unsettled = self.with_growth(|locked, inspector| {
             check_fit(&inspector.maps, state)?;
             before_commit(locked, &inspector.maps, plan)
         })?;
-        match if plan.versioned_changes() > 0 {
-            self.inspect().maps.commit(plan)
-        } else {
-            Ok(())
-        } {
-            Err(Error::Full(full)) => return self.grow(&mut self.state(), full).map(|()| false),
-            committed => committed?,
+
+        if plan.versioned_changes() > 0 {
+            match self.inspect().maps.commit(plan) {
+                // Removed entries stay until after the commit, so a map can be full although the
+                // new state fits.
+                Err(Error::Full(full)) => {
+                    self.grow(&mut self.state(), full)?;
+                    return Ok(false);
+                }
+                committed => committed?,
+            }
         }
+
         self.with_growth(|locked, inspector| {
             after_commit(locked, &inspector.maps, plan, is_unsettled)
         })?;
@@ -93,8 +102,8 @@ fn check_fit(maps: &Maps, state: &PolicyState) -> Result<(), Error> {
     fits(state, |map| maps.raw(map).capacity())
 }
 
-/// Around the commit, endpoints are enforced in the directions of both states. Returns whether the
-/// last transaction was incomplete.
+/// Writes the names, and enforces each endpoint in the directions of both the old and the new
+/// state. Returns whether the last transaction was incomplete.
 fn before_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<bool, Error> {
     let key = |id| NameKey {
         kind: NAME_POLICY,
@@ -106,18 +115,18 @@ fn before_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<bo
         .map(|(id, name)| (key(*id), Name::new(name)))
         .collect();
     maps[NAMES].put_all(&names)?;
-    maps[DOMAINS].put_all(
-        &plan
-            .domains
-            .iter()
-            .map(|(pattern, id)| (Name::new(pattern), *id))
-            .collect::<Vec<_>>(),
-    )?;
-    // An earlier daemon, or a write that failed, may also have ended before the generation.
+    let domains = plan
+        .domains
+        .iter()
+        .map(|(pattern, id)| (Name::new(pattern), *id));
+    maps[DOMAINS].put_all(&Vec::from_iter(domains))?;
+
+    // An earlier daemon or a failed write may have left staged entries or an old generation.
     let is_unsettled = !std::mem::take(&mut state.is_policy_settled);
     if is_unsettled {
         maps.roll_back()?;
     }
+
     set_flags(maps, plan, EndpointFlags::all())?;
     plan.endpoints
         .iter()
@@ -129,7 +138,8 @@ fn before_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<bo
     Ok(is_unsettled)
 }
 
-/// The generation follows the commit, so that flows are evaluated again by the new tables.
+/// Sets the final flags, and then increments the generation, so that programs evaluate open flows
+/// against the new tables.
 fn after_commit(
     state: &mut State,
     maps: &Maps,
@@ -140,11 +150,13 @@ fn after_commit(
         .map_or(Ok(()), |flags| set_node_flags(state, maps, flags))?;
     set_flags(maps, plan, !EndpointFlags::POLICY)?;
     state.enforced.extend(plan.endpoints.iter().copied());
+
     for address in &plan.removed_endpoints {
         state.enforced.remove(address);
     }
     if plan.changes() > 0 || is_unsettled {
         let epoch = maps[POLICY_STATE].get(&0)?.unwrap_or_default();
+
         // The seed never changes, because counters are found by it.
         let seed = if epoch.seed == 0 {
             RandomState::new().hash_one(()) as u32 | 1
@@ -159,6 +171,7 @@ fn after_commit(
             },
         )?;
     }
+
     state.is_policy_settled = true;
     Ok(())
 }
@@ -167,12 +180,15 @@ fn remove_names(maps: &Maps, plan: &PolicyPlan) -> Result<(), Error> {
     for pattern in &plan.removed_domains {
         maps[DOMAINS].delete(&Name::new(pattern))?;
     }
+
     for &id in &plan.removed_names {
         maps[NAMES].delete(&NameKey {
             kind: NAME_POLICY,
             id,
         })?;
     }
+
+    // Hit counters are keyed by rule, so finding those of a policy needs a scan.
     if !plan.removed_names.is_empty() {
         let gone: BTreeSet<u32> = plan.removed_names.iter().copied().collect();
         for (rule, _) in maps[POLICY_HITS].dump_per_cpu()? {

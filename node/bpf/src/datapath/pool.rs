@@ -41,7 +41,9 @@ impl Datapath {
         if options.pin_dir.exists() || options.foreign_pods || options.sizes != Sizes::default() {
             return Self::open(options);
         }
+
         let pins = Pins::new(&options.pin_dir);
+        // This only creates the directories. `start` takes the lock.
         drop(pins.ensure()?);
         if let Some(set) =
             take(pool, &pins).context(|| format!("take programs from {}", pool.display()))?
@@ -51,6 +53,7 @@ impl Datapath {
                 .context(|| format!("clear the maps of {}", set.dir().display()))?;
             return Self::start(options, |_| Programs::from_pins(&dir));
         }
+
         let datapath = Self::open(options)?;
         add(pool, &pins, &datapath.state().programs)
             .context(|| format!("add programs to {}", pool.display()))?;

@@ -74,6 +74,7 @@ fn verify(maps: &Maps, specs: &[RemoteSpec]) -> Result<Vec<Difference>, Error> {
             .find(|(other, _)| other == key)
             .map(|(_, remote)| remote.show())
     };
+
     let one = |key: &PrefixKey, desired: String| Difference {
         table: IPCACHE.name,
         key: key.show(),
@@ -101,12 +102,14 @@ fn sync(maps: &Maps, specs: &[RemoteSpec]) -> Result<usize, Error> {
             &Name::new(name),
         )?;
     }
+
     for (key, remote) in &plan.remotes {
         maps[IPCACHE].put(key, remote)?;
     }
     for key in &plan.removed {
         maps[IPCACHE].delete(key)?;
     }
+
     for &id in &plan.removed_names {
         maps[NAMES].delete(&NameKey {
             kind: NAME_NODE,
@@ -124,10 +127,12 @@ fn own_pod_cidrs(config: &Config, specs: &[RemoteSpec]) -> [[Ip; 2]; 2] {
         .find(|spec| spec.kind == RemoteKind::Node && is_own(spec.prefix.addr()))
         .map(|it| &it.name);
     let mut cidrs = [[Ip::NONE; 2]; 2];
+
     for spec in specs
         .iter()
         .filter(|spec| spec.kind == RemoteKind::Pods && Some(&spec.name) == name)
     {
+        // Programs compare addresses with a network and a mask.
         let host_bits = spec.prefix.max_prefix_len() - spec.prefix.prefix_len();
         let mask = Ip(u128::MAX.unbounded_shl(host_bits.into()).to_be_bytes());
         cidrs[usize::from(spec.prefix.addr().is_ipv6())] = [spec.prefix.network().into(), mask];

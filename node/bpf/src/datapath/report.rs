@@ -12,11 +12,11 @@ use crate::kernel::table::Table;
 /// What the daemon has done with a packet for a sleeping Service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitEvent {
-    /// It keeps the packet.
+    /// The packet is queued.
     Kept,
-    /// It has dropped the packet because of a policy.
+    /// The packet was dropped because of a policy.
     Denied,
-    /// It had no room for the packet.
+    /// The packet was dropped because the queue was full.
     Full,
 }
 
@@ -28,37 +28,29 @@ impl Datapath {
     pub fn report_waiting(&self, packets: &[(WaitingPacket, WaitEvent)]) -> Result<(), Error> {
         let history = Table::open(&self.pins, RECENT)?;
         for (packet, what) in packets {
-            let event @ FlowEvent {
-                time_ns,
-                netns,
-                src,
-                dst,
-                service,
-                reason,
-                proto,
-                verdict,
-                ..
-            } = event(packet, *what);
+            let event = event(packet, *what);
             self.reports.lock().push(event);
+
             let key = RecentKey {
-                src,
-                dst,
-                netns,
-                reason,
+                src: event.src,
+                dst: event.dst,
+                netns: event.netns,
+                reason: event.reason,
                 port: event.dst_port,
-                proto,
-                verdict,
+                proto: event.proto,
+                verdict: event.verdict,
             };
-            let count = history.get(&key)?.map(|it| it.count.saturating_add(1));
-            if count.is_some() || self.reports.lock().may_add(packet.sender, time_ns) {
-                history.put(
-                    &key,
-                    &Recent {
-                        time_ns,
-                        count: count.unwrap_or(1),
-                        service,
-                    },
-                )?;
+            let count = history
+                .get(&key)?
+                .map(|recent| recent.count.saturating_add(1));
+            // Only a new entry can evict another, so only new ones are limited.
+            if count.is_some() || self.reports.lock().may_add(packet.sender, event.time_ns) {
+                let recent = Recent {
+                    time_ns: event.time_ns,
+                    count: count.unwrap_or(1),
+                    service: event.service,
+                };
+                history.put(&key, &recent)?;
             }
         }
         Ok(())

@@ -42,9 +42,10 @@ impl Reported {
             .enumerate()
             .filter(|(_, watch)| skep_logic::is_wanted(watch, &event));
         match matching.fold(0_u8, |all, (row, _)| all | (1_u8 << row)) {
+            // No watcher wants the event.
             0 => {}
             watches if self.events.len() < WAITING_EVENTS_MAX => {
-                self.events.push_back(FlowEvent { watches, ..event })
+                self.events.push_back(FlowEvent { watches, ..event });
             }
             _ => self.lost += 1,
         }

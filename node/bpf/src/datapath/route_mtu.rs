@@ -24,13 +24,16 @@ impl Datapath {
             .map_or(0, |mtu| mtu.try_into().unwrap_or(u16::MAX));
         inspector.maps[CONFIG].put(&0, &state.config)?;
         let mut missing: HashMap<RoutePrefix, u32> = routes.iter().map(row).collect();
+
         for (key, mtu) in table.dump()? {
             match missing.get(&key) {
+                // The kernel has this route already.
                 Some(&wanted) if wanted == mtu => drop(missing.remove(&key)),
                 Some(_) => {}
                 None => drop(table.delete(&key)?),
             }
         }
+
         // Longer prefixes come first, so that a new MTU never applies to a route that overrides it.
         let mut missing: Vec<_> = missing.into_iter().collect();
         missing.sort_unstable_by_key(|(key, _)| std::cmp::Reverse(key.bits));

@@ -18,6 +18,8 @@ impl Datapath {
     pub fn sweep_connections(&self, address: Option<IpAddr>) -> Result<(), Error> {
         let counts = self.inspect().connection_counts()?;
         let programs = Arc::clone(&self.state().programs);
+
+        // An empty table needs no sweep.
         let rows = if counts.used == 0 { 0 } else { counts.rows };
         let sweep = |first| {
             run(
@@ -29,6 +31,7 @@ impl Datapath {
                 },
             )
         };
+
         (0..rows)
             .step_by(CT_SWEEP_ROWS as usize)
             .try_for_each(|first| sweep(first).map(drop))

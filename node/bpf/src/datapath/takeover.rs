@@ -29,6 +29,8 @@ use crate::maintenance::reconnect::reconnect_udp_sockets;
 /// An idle UDP flow is taken from netfilter this long before it expires there.
 const EXPIRY_MARGIN_S: u32 = 10;
 
+const DNS_PORT: u16 = 53;
+
 /// What a service proxy does with traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
@@ -73,6 +75,7 @@ impl Datapath {
         {
             return Ok(());
         }
+
         // Nothing is translated until all programs are in place.
         self.set_flag(
             ConfigFlags::DRAINING | ConfigFlags::JOINING | ConfigFlags::INHERITS,
@@ -85,13 +88,14 @@ impl Datapath {
         let cookies = cookies(pods)?;
         kernel.inherit(&cookies)?;
         self.set_flag(ConfigFlags::DRAINING, false)?;
-        // Flows have begun since they were listed.
+
+        // netfilter may have translated further flows since the first pass.
         kernel.inherit(&cookies)?;
         self.set_flag(ConfigFlags::JOINING, false)?;
         self.inspect().reconnect_to_services(pods)
     }
 
-    /// The entries for which [`Datapath::serve`] would have no room now, without DNS queries.
+    /// How many flows [`Datapath::serve`] could not inherit now, not counting DNS queries.
     ///
     /// # Errors
     /// Flows cannot be listed.
@@ -99,7 +103,7 @@ impl Datapath {
         let entries = self.inspect().to_inherit(&cookies(pods)?)?;
         let needed = entries
             .iter()
-            .filter(|(key, _)| key.proto != PROTO_UDP || key.dst_port.get() != 53)
+            .filter(|(key, _)| key.proto != PROTO_UDP || key.dst_port.get() != DNS_PORT)
             .count();
         Ok(needed.saturating_sub(self.inspect().maps[INHERITED].capacity()? as usize))
     }
@@ -154,12 +158,16 @@ impl Datapath {
         if !self.state().config.flags.contains(ConfigFlags::INHERITS) || self.pins.has_former() {
             return Ok(());
         }
+
         let kernel = self.inspect();
         let table = &kernel.maps[INHERITED];
         let current = table.dump()?;
+
+        // Without the flag, programs skip the lookup.
         if current.is_empty() {
             return self.set_flag(ConfigFlags::INHERITS, false);
         }
+
         let live = if self.phase() == Phase::Serving {
             kernel.netfilter_tuples()?
         } else {
@@ -172,6 +180,7 @@ impl Datapath {
             .map(|(key, _)| key)
             .collect();
         table.delete_all(&gone)?;
+
         if gone.iter().any(|key| key.proto == PROTO_UDP) {
             kernel.reconnect_to_services(pods)
         } else {
@@ -192,16 +201,19 @@ impl Datapath {
         if self.phase() == Phase::Observing {
             return Ok(Vec::new());
         }
+
         let mut veths = HashMap::new();
         let mut missing = wanted.clone();
         let own = probe::netns_cookie()?;
+
+        // Entering each pod's namespace is only worth it if a pod is wanted.
         let pods = if wanted.is_empty() { &[] } else { pods };
         for Address {
             ip,
             cookie,
             ifindex,
             peer,
-        } in everywhere(pods, addresses)?
+        } in in_all_netns(pods, addresses)?
         {
             // A pod with NET_ADMIN can have a veth that does not end on the node.
             let is_here = |peer: &u32| netlink::veth_peer(*peer) == Some(ifindex);
@@ -213,6 +225,7 @@ impl Datapath {
                 missing.remove(&ip);
             }
         }
+
         let table = &self.inspect().maps[POD_NETNS];
         table.retain(|cookie| veths.contains_key(cookie))?;
         attach::retain_foreign_pods(&self.pins, |ifindex| {
@@ -242,15 +255,11 @@ impl Inspector {
         let mut entries = Vec::new();
         for tuple in self.netfilter_tuples()? {
             let netns = cookies.get(&tuple.src).filter(|_| tuple.proto == PROTO_UDP);
-            entries.extend(netns.map(|cookie| {
-                (
-                    Tuple {
-                        src: Ip::of_cookie(*cookie),
-                        ..tuple
-                    },
-                    tuple.src,
-                )
-            }));
+            // Socket hooks do not know the source address yet, so they look up the namespace.
+            if let Some(cookie) = netns {
+                let src = Ip::of_cookie(*cookie);
+                entries.push((Tuple { src, ..tuple }, tuple.src));
+            }
             entries.push((tuple, tuple.src));
         }
         Ok(entries)
@@ -258,8 +267,8 @@ impl Inspector {
 
     fn inherit(&self, cookies: &HashMap<Ip, u64>) -> Result<(), Error> {
         let mut entries = self.to_inherit(cookies)?;
-        // Most UDP flows are finished DNS queries.
-        entries.sort_by_key(|(key, _)| (key.proto == PROTO_UDP, key.dst_port.get() == 53));
+        // If the map fills, the last entries are lost. Most UDP flows are finished DNS queries.
+        entries.sort_by_key(|(key, _)| (key.proto == PROTO_UDP, key.dst_port.get() == DNS_PORT));
         match self.maps[INHERITED].put_all(&entries) {
             Err(Error::Full(full)) => {
                 tracing::warn!(
@@ -278,41 +287,46 @@ impl Inspector {
         let rows = MappedRows::open(&self.pins, &BACKENDS, false)?;
         let mut tuples = HashSet::new();
         let mut frontends = HashMap::new();
-        let visited = netfilter::visit_translated(
-            |Flow {
-                 original,
-                 reply,
-                 expires_s,
-             }| {
-                let key = SvcKey {
-                    addr: original.dst,
-                    port: original.dst_port,
-                    proto: original.proto,
-                    scope: 0,
-                };
-                let mut frontends = frontends
-                    .entry(key)
-                    .or_insert_with(|| self.frontends_at(key))
-                    .iter();
-                let is_backend = |row| {
-                    rows.get(row)
-                        .is_some_and(|it| (it.addr, it.port) == (reply.src, reply.src_port))
-                };
-                let is_needed = if original.proto == PROTO_UDP {
-                    expires_s > EXPIRY_MARGIN_S
-                        && frontends.any(|it| {
-                            (it.base..it.base + it.active + it.terminating).any(is_backend)
-                        })
-                } else {
-                    frontends.any(|it| is_hashed(it, false))
-                };
-                tuples.extend(is_needed.then_some(original));
-                if reply.dst != original.src && (first..=last).contains(&reply.dst_port.get()) {
-                    tuples.insert(reply);
-                }
-            },
-        );
+        let visited = netfilter::visit_translated(|flow| {
+            let Flow {
+                original,
+                reply,
+                expires_s,
+            } = flow;
+            let key = SvcKey {
+                addr: original.dst,
+                port: original.dst_port,
+                proto: original.proto,
+                scope: 0,
+            };
+            let frontends = frontends
+                .entry(key)
+                .or_insert_with(|| self.frontends_at(key));
+            let has_backend = |frontend: &Svc| {
+                let end = frontend.base + frontend.active + frontend.terminating;
+                let mut backends = (frontend.base..end).filter_map(|row| rows.get(row));
+                backends.any(|backend| (backend.addr, backend.port) == (reply.src, reply.src_port))
+            };
+
+            let is_needed = if original.proto == PROTO_UDP {
+                // A flow whose backend is gone is left to the programs, which choose another.
+                expires_s > EXPIRY_MARGIN_S && frontends.iter().any(has_backend)
+            } else {
+                // Programs only pick up an open connection if a hash gives them its backend.
+                frontends.iter().any(|frontend| is_hashed(frontend, false))
+            };
+            if is_needed {
+                tuples.insert(original);
+            }
+
+            // netfilter has masqueraded the flow to a port that programs could allocate too.
+            if reply.dst != original.src && (first..=last).contains(&reply.dst_port.get()) {
+                tuples.insert(reply);
+            }
+        });
+
         match visited {
+            // A kernel without connection tracking has no flows of kube-proxy.
             Err(error) if netfilter::is_unsupported(&error) => Ok(tuples),
             visited => visited
                 .map(|()| tuples)
@@ -331,7 +345,7 @@ impl Inspector {
 
     /// Gives a backend to the connected UDP sockets that have no flow in netfilter.
     fn reconnect_to_services(&self, pods: &[PathBuf]) -> Result<(), Error> {
-        reconnect_udp_sockets(&everywhere(pods, || {
+        reconnect_udp_sockets(&in_all_netns(pods, || {
             self.stale_udp_sockets(&HashSet::new())
         })?)
         .map(drop)
@@ -349,9 +363,10 @@ impl Inspector {
             .collect();
         let config = self.config()?;
         peers.extend([config.node_v4, config.node_v6].map(|node| (node, PARKING_PORT)));
-        let sockets = everywhere(pods, || {
+        let sockets = in_all_netns(pods, || {
             connected_udp().context(|| "list UDP sockets".to_owned())
         })?;
+
         Ok(sockets
             .into_iter()
             .filter(|(_, peer)| peers.contains(peer))
@@ -361,7 +376,7 @@ impl Inspector {
 }
 
 /// Lists something in the calling thread's network namespace, and in the pods' that still exist.
-fn everywhere<T: Send>(
+fn in_all_netns<T: Send>(
     pods: &[PathBuf],
     list: impl Fn() -> Result<Vec<T>, Error> + Sync,
 ) -> Result<Vec<T>, Error> {
@@ -373,7 +388,8 @@ fn everywhere<T: Send>(
 }
 
 fn cookies(pods: &[PathBuf]) -> Result<HashMap<Ip, u64>, Error> {
-    Ok(everywhere(pods, addresses)?
+    // The last pair wins, so the node's own namespace gets addresses that several have.
+    Ok(in_all_netns(pods, addresses)?
         .into_iter()
         .rev()
         .map(|it| (it.ip.into(), it.cookie))
@@ -394,6 +410,7 @@ fn addresses() -> Result<Vec<Address>, Error> {
             peer: netlink::veth_peer(ifindex),
         })
     };
+
     Ok(nix::ifaddrs::getifaddrs()
         .context(|| "list addresses".to_owned())?
         .filter_map(decode)

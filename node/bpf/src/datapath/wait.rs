@@ -1,4 +1,4 @@
-//! Packets that wait for a Service to wake, and the device at which those of the host do (ADR 353).
+//! Packets that wait for a Service to wake, and the device for the host's own (ADR 353).
 
 use std::io;
 use std::net::IpAddr;
@@ -39,8 +39,8 @@ impl Datapath {
         let mut frame = packet.frame;
         let mut context = sys::RunContext::default();
         complete_checksum(&mut frame);
-        // `mark` and `ifindex`.
-        (context[2], context[10]) = (is_last.into(), packet.ifindex);
+        context[sys::SKB_MARK] = is_last.into();
+        context[sys::SKB_IFINDEX] = packet.ifindex;
         let programs = Arc::clone(&self.state().programs);
         sys::test_run(programs.get("wait_resend").as_fd(), &mut frame, &context, 1)
             .and_then(|(code, _)| {
@@ -103,9 +103,10 @@ fn ensure_pair() -> io::Result<()> {
         NewLink(LinkVeth::new(near, far).build()),
         NLM_F_CREATE | NLM_F_EXCL,
     ))?;
+
     for name in WAIT_DEVICES {
         // Without ARP, frames are addressed to the sender's own MAC address. The route to the
-        // backend has the MTU that counts.
+        // backend has the effective MTU.
         let interface = LinkUnspec::new_with_name(name)
             .address(TUNNEL_MAC.to_vec())
             .mtu(u16::MAX.into())
@@ -129,6 +130,7 @@ fn ensure_route(own: Ip, ifindex: u32) -> io::Result<()> {
     ))
 }
 
+/// Ignores the error that an object exists already.
 fn created<T>(reply: io::Result<T>) -> io::Result<()> {
     reply.map(drop).or_else(|error| {
         if error.kind() == io::ErrorKind::AlreadyExists {
@@ -139,7 +141,7 @@ fn created<T>(reply: io::Result<T>) -> io::Result<()> {
     })
 }
 
-/// Does what the sender has left to a device. Any other checksum stays, also a wrong one.
+/// Completes a checksum that the sender has offloaded. Other checksums stay, even wrong ones.
 fn complete_checksum(frame: &mut [u8]) -> Option<()> {
     let ip = IpHeader::parse(frame)
         .ok()?
@@ -150,6 +152,7 @@ fn complete_checksum(frame: &mut [u8]) -> Option<()> {
     let sum = Sum16BitWords::new()
         .add_slice(segment)
         .to_ones_complement_with_no_zero();
+    // The checksum's offset in a TCP or UDP header.
     let at = if ip.proto == PROTO_TCP { 16 } else { 6 };
     segment
         .get_mut(at..at + 2)?

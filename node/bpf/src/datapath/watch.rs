@@ -50,6 +50,7 @@ impl Datapath {
         for (row, watch) in (0..).zip(watches) {
             maps.maps[WATCHES].put(&row, watch)?;
         }
+
         self.reports.lock().watches = *watches;
         let verdicts: FlowVerdict = watches.iter().map(|watch| watch.verdicts.get()).collect();
         let mut flags = state.config.flags;
@@ -58,6 +59,7 @@ impl Datapath {
             ConfigFlags::FOLLOWED,
             verdicts.contains(FlowVerdict::DECIDED),
         );
+
         if state.config.flags != flags {
             state.config.flags = flags;
             maps.maps[CONFIG].put(&0, &state.config)?;

@@ -141,7 +141,9 @@ fn for_trial(kernel: &Inspector, spec: &MapSpec) -> Result<RawMap, Error> {
 fn silence(pins: &Pins) -> Result<(), Error> {
     let table = Table::open(pins, CONFIG)?;
     let mut config = table.get(&0)?.unwrap_or_default();
-    config.flags -= ConfigFlags::DEBUG | ConfigFlags::WATCHED | ConfigFlags::FOLLOWED;
+    config
+        .flags
+        .remove(ConfigFlags::DEBUG | ConfigFlags::WATCHED | ConfigFlags::FOLLOWED);
     table.put(&0, &config)
 }
 

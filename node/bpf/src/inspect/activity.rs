@@ -33,7 +33,7 @@ const OPEN: StateFlags = StateFlags::SYN_SENT
     .union(StateFlags::ESTABLISHED)
     .union(StateFlags::FIN_WAIT1)
     .union(StateFlags::FIN_WAIT2);
-/// A SYN that has no answer after one retransmission is taken for one that a policy drops.
+/// A SYN that has no answer after one retransmission is assumed to be dropped by a policy.
 const HANDSHAKE_US: u64 = 2_000_000;
 const DNS_PORT: u16 = 53;
 
@@ -62,6 +62,7 @@ impl InUse {
         match syn_age_us {
             None => self.open.extend([service]),
             Some(..HANDSHAKE_US) => self.connecting.extend([service]),
+            // A policy probably drops this SYN, so it must not keep the Service awake.
             Some(_) => {}
         }
     }
@@ -144,12 +145,15 @@ impl Inspector {
                 (key.port.get() != DNS_PORT).then(|| (IpAddr::from(key.src), recent.time_ns)),
             );
         }
+
         // The kernel evicts entries before the map is full, and only roughly by their age.
         let evicted_ns = entries
             .iter()
             .nth_back(history.capacity()? as usize / 2)
             .map_or(0, |(_, it)| it.time_ns);
         let gap = &self.maps[RECENT_RATES].get(&RECENT_GAP_ROW)?;
+
+        // The row counts in minutes.
         let gap_ns = u64::from(gap.unwrap_or(0)).saturating_mul(60_000_000_000);
         Ok(Deliveries {
             last_ns,
@@ -163,6 +167,7 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn undelivered(&self, deliveries: &Deliveries, backend: IpAddr) -> Result<Duration, Error> {
+        // Only the backend's own node sees its datagrams.
         if self.maps[ENDPOINTS].get(&backend.into())?.is_some() {
             let last_ns = deliveries
                 .last_ns
@@ -172,6 +177,7 @@ impl Inspector {
                 .max(deliveries.complete_since_ns);
             return Ok(Duration::from_nanos(now_ns().saturating_sub(last_ns)));
         }
+
         Ok(
             if !self
                 .maps
@@ -205,6 +211,7 @@ impl Inspector {
                 );
             }
         })?;
+
         let storage = self.pins.require_map(&SOCK_ORIGIN)?;
         let mut add = |proto| {
             let listed = Query {
@@ -229,6 +236,7 @@ impl Inspector {
             });
             listed.context(|| "list sockets".to_owned())
         };
+
         add(PROTO_TCP)?;
         add(PROTO_UDP)?;
         for (netns, interface) in pods {

@@ -1,4 +1,4 @@
-//! Where backends are, and their open connections.
+//! The locations of backends, and their open connections.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -27,7 +27,7 @@ pub enum Location {
 /// A backend's open TCP connections that this node has translated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Open {
-    /// All of them.
+    /// All open connections.
     pub all: u32,
     /// Connections that count in `CONNECTIONS`: they were opened with least connections.
     pub counted: u32,
@@ -46,6 +46,7 @@ impl Inspector {
         let node = self.maps[IPCACHE]
             .get(&PrefixKey { bits: 128, addr })?
             .map(|remote| remote.node);
+        // A prefix that an operator has listed has no node.
         let node = node.filter(|node| !node.is_none());
         let is_local = self.maps[ENDPOINTS].get(&addr)?.is_some()
             || self.maps[NODE_ADDRS].get(&node.unwrap_or(addr))?.is_some();
@@ -69,8 +70,10 @@ impl Inspector {
                 .or_default()
                 .entry(SocketAddr::new(addr.into(), port.get()))
                 .or_default();
-            (open.all, open.counted) = (open.all + 1, open.counted + u32::from(is_counted));
+            open.all += 1;
+            open.counted += u32::from(is_counted);
         };
+
         self.visit_connections(|row, entry, _| {
             let is_open = (CtState::SYN_SENT..=CtState::ESTABLISHED).contains(&row.status.state);
             if entry.kind == CtKind::SERVICE && entry.to.proto == PROTO_TCP && is_open {
@@ -82,6 +85,7 @@ impl Inspector {
                 );
             }
         })?;
+
         let of_pods = pods
             .iter()
             .filter_map(|netns| in_netns(netns, || self.translated_sockets()));

@@ -1,4 +1,4 @@
-//! Measures the ring buffers, and the fragments that wait for their first.
+//! Measures the ring buffers, and the queue of fragments that arrived out of order.
 
 use std::io;
 use std::os::fd::AsFd as _;

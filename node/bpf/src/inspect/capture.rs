@@ -57,7 +57,7 @@ impl Inspector {
     /// # Errors
     /// [`Error::CaptureBusy`] if the node has another capture, or a map cannot be opened.
     pub fn capture(&self, snap_len: u32, port: Option<u16>) -> Result<PacketCapture, Error> {
-        // The daemon locks the directory above.
+        // The daemon holds the lock of the parent directory.
         let dir = self.pins.dir().join("maps");
         let what = || format!("lock {}", dir.display());
         let lock = match Flock::lock(
@@ -69,6 +69,7 @@ impl Inspector {
                 .map_err(|(_, errno)| std::io::Error::from(errno))
                 .context(what)?,
         };
+
         let mut settings = MappedRows::open(&self.pins, &CAPTURE, true)?;
         let snap_len = snap_len.clamp(1, SNAP_LEN_MAX as u32);
         let port = Be16::new(port.unwrap_or(0));
@@ -80,7 +81,9 @@ impl Inspector {
                 ..Capture::default()
             }],
         );
+
         let mut ring = open_ring(&self.pins, &PACKETS)?;
+        // A capture that was killed may have left packets.
         while ring.next().is_some() {}
         let filter = Table::open(&self.pins, CAPTURE_FILTER)?;
         Ok(PacketCapture {
@@ -114,6 +117,7 @@ impl PacketCapture {
     pub fn next_packet(&mut self) -> Option<CapturedPacket> {
         let item = self.ring.next()?;
         let frame = item.get(size_of::<PacketHeader>()..)?.to_vec();
+
         // SAFETY: the length was checked, and any bytes are a valid header.
         let header = unsafe { item.as_ptr().cast::<PacketHeader>().read_unaligned() };
         let PacketHeader {
@@ -122,6 +126,7 @@ impl PacketCapture {
             len,
             ..
         } = header;
+
         Some(CapturedPacket {
             time: event_time(time_ns),
             ifindex,
@@ -147,7 +152,7 @@ impl PacketCapture {
 
 impl Drop for PacketCapture {
     fn drop(&mut self) {
-        // What stayed in the maps would count as their pressure.
+        // Leftover entries would count toward the pressure metrics of these maps.
         let _cleared_by_next_capture = self.renew(&[]);
         self.set_end(0);
         while self.ring.next().is_some() {}
@@ -169,6 +174,7 @@ fn comment(header: &PacketHeader) -> String {
         stage if stage == Stage::After as u8 => ", after translation",
         _ => "",
     };
+
     let name = |number: u8| {
         Metric::ALL
             .into_iter()
@@ -187,6 +193,7 @@ fn comment(header: &PacketHeader) -> String {
         7 => "redirected",
         _ => "passed",
     };
+
     let names: Vec<_> = counted.iter().map(|metric| metric.name()).collect();
     let reasons = if names.is_empty() {
         String::new()

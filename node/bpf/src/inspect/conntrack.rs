@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::inspect::Inspector;
 use crate::kernel::clock::{now_ns, ticks};
 use crate::kernel::mapped::MappedRows;
-use crate::maps::is_of;
+use crate::maps::is_row_of;
 
 /// A tracked connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl Inspector {
     ) -> Result<Vec<ConnectionRow>, Error> {
         let mut rows = Vec::new();
         self.scan_connections(0, usize::MAX, |row| {
-            rows.extend(Some(row).filter(&is_wanted))
+            rows.extend(Some(row).filter(&is_wanted));
         })?;
         rows.sort_unstable_by_key(|row| (row.before[1], row.before[0]));
         Ok(rows)
@@ -124,6 +124,7 @@ impl Inspector {
             [(it.src, it.src_port), (it.dst, it.dst_port)]
                 .map(|(ip, port)| SocketAddr::new(ip.into(), port.get()))
         };
+
         self.visit_buckets(bucket, count, |row, entry, left| {
             visit(ConnectionRow {
                 proto: row.original.proto,
@@ -165,6 +166,7 @@ impl Inspector {
         let both = MappedRows::open(&self.pins, &CT_COUNTS, false)?
             .get(0)
             .map(|it| [it.charged, it.used]);
+        // Programs update the counters without a lock, so one may be negative for a moment.
         let [open, used] = both
             .unwrap_or_default()
             .map(|count| count.max(0).cast_unsigned());
@@ -184,19 +186,18 @@ impl Inspector {
         let mut used = HashMap::<_, u32>::new();
         self.visit_connections(|row, CtEntry { to, kind, .. }, _| {
             let (first, last) = snat_range(&config, *kind);
+
             // A flow that keeps its client's address shares no ports with others.
             if to.src != row.original.src && (first..=last).contains(&to.src_port.get()) {
-                *used
-                    .entry((
-                        Tuple {
-                            src_port: Be16::new(0),
-                            ..*to
-                        },
-                        u32::from(last - first) + 1,
-                    ))
-                    .or_default() += 1;
+                let destination = Tuple {
+                    src_port: Be16::new(0),
+                    ..*to
+                };
+                let max = u32::from(last - first) + 1;
+                *used.entry((destination, max)).or_default() += 1;
             }
         })?;
+
         let row = |((to, max), used): ((Tuple, _), _)| SnatPorts {
             destination: SocketAddr::new(to.dst.into(), to.dst_port.get()),
             proto: to.proto,
@@ -227,25 +228,33 @@ impl Inspector {
         mut visit: impl FnMut(&CtRow, &CtEntry, u32),
     ) -> Result<Option<u32>, Error> {
         let used = self.connection_counts()?.used;
+
         if used == 0 {
             return Ok(None);
         }
         let rows = MappedRows::open(&self.pins, &CONNTRACK, false)?;
+
+        // Most pages will be read, and one call is cheaper than a page fault for each.
         if used > rows.len() / 4 {
             rows.populate();
         }
+
         let timeouts = self.config()?.ct_timeouts;
         let now = ticks(now_ns());
+        // The cursor of a hash begins with the number of a bucket.
         let mut cursor = Some(std::array::from_fn(|at| {
             first.to_ne_bytes().get(at).copied().unwrap_or(0)
         }));
         while count > 0 {
             let (mut batch, is_last) = self.maps[CT_INDEX].next_batch(&mut cursor)?;
+
+            // Each connection has two entries, and is reported for the first.
             batch.retain(|(_, entry)| !entry.flags.contains(CtEntryFlags::REPLY));
-            // In a loop of their own, the rows' cache misses overlap.
+            // The rows are read in a separate loop, so that their cache misses overlap.
             let found: Vec<_> = batch.iter().map(|(_, entry)| rows.get(entry.row)).collect();
             for ((_, entry), row) in batch.iter().zip(found) {
-                if let Some(row) = row.filter(|row| is_of(row.status, entry))
+                // The row may have been reused since the entry was read, or may have expired.
+                if let Some(row) = row.filter(|row| is_row_of(row.status, entry))
                     && let Ok(left) = ticks_left(row.status, &timeouts, now).try_into()
                 {
                     visit(&row, entry, left);
@@ -256,6 +265,7 @@ impl Inspector {
             }
             count = count.saturating_sub(batch.len());
         }
+
         Ok(cursor
             .and_then(|cursor| cursor.first_chunk().copied())
             .map(u32::from_ne_bytes))

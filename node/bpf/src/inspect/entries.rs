@@ -31,6 +31,7 @@ impl Inspector {
         } else {
             return Ok(Some(list_entries(self, spec)?));
         };
+
         entries.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         Ok(Some(entries))
     }

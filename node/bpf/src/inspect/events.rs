@@ -82,7 +82,7 @@ pub fn netns_cookies(paths: &[PathBuf]) -> Vec<Option<u64>> {
         nix::sched::setns(file, nix::sched::CloneFlags::CLONE_NEWNET).ok()?;
         probe::netns_cookie().ok()
     };
-    // On a thread that then ends, because it does not return to its own namespace.
+    // This runs on a thread of its own, because it does not return to the original namespace.
     let read_all = || paths.iter().map(read).collect();
     std::thread::scope(|scope| scope.spawn(read_all).join()).unwrap_or_default()
 }

@@ -44,50 +44,33 @@ impl Inspector {
             services: Default::default(),
             ..*watch
         };
-        let event = |(
-            key,
-            Recent {
-                time_ns,
-                count,
-                service,
-            },
-        ): (RecentKey, Recent)| {
-            let RecentKey {
-                src,
-                dst,
-                netns,
-                reason,
-                port: dst_port,
-                proto,
-                verdict,
-            } = key;
-            (
-                FlowEvent {
-                    time_ns,
-                    netns,
-                    src,
-                    dst,
-                    service,
-                    reason,
-                    dst_port,
-                    proto,
-                    verdict,
-                    ..FlowEvent::default()
-                },
-                count,
-            )
+
+        let event = |(key, recent): (RecentKey, Recent)| {
+            let event = FlowEvent {
+                time_ns: recent.time_ns,
+                netns: key.netns,
+                src: key.src,
+                dst: key.dst,
+                service: recent.service,
+                reason: key.reason,
+                dst_port: key.port,
+                proto: key.proto,
+                verdict: key.verdict,
+                ..FlowEvent::default()
+            };
+            (event, recent.count)
         };
+
         let is_wanted = |(event, _): &(FlowEvent, u32)| {
-            Duration::from_nanos(now.saturating_sub(event.time_ns)) <= since
-                && skep_logic::is_wanted(
-                    if event.service == 0 {
-                        &of_any_service
-                    } else {
-                        watch
-                    },
-                    event,
-                )
+            let age = Duration::from_nanos(now.saturating_sub(event.time_ns));
+            let watch = if event.service == 0 {
+                &of_any_service
+            } else {
+                watch
+            };
+            age <= since && skep_logic::is_wanted(watch, event)
         };
+
         let mut events: Vec<_> = table
             .dump()?
             .into_iter()
@@ -116,6 +99,7 @@ impl Inspector {
             verdicts: FlowVerdict::FORWARDED.into(),
             ..FlowWatch::default()
         };
+
         let mut ages = BTreeMap::<Tuple, Option<u32>>::new();
         for (event, _) in self.recent_flows(since, &forwarded)? {
             let to = (IpAddr::from(event.dst), event.dst_port.get());
@@ -125,11 +109,13 @@ impl Inspector {
                 Some(Duration::from_nanos(age).as_secs() as u32),
             );
         }
+
         let (open, frontends) = self.open_tuples(pods, has_node)?;
         let room = OBSERVED_MAX.saturating_sub(ages.len());
         let gap = &self.maps[RECENT_RATES].get(&RECENT_GAP_ROW)?;
         let begin = Duration::from_nanos(now).saturating_sub(since);
         let has_gaps = Duration::from_mins(gap.unwrap_or(0).into()) > begin;
+
         // The kernel begins to evict entries before the map is full.
         let kept = self
             .recent_flows(
@@ -149,6 +135,7 @@ impl Inspector {
                 .take(room)
                 .map(|tuple| (tuple, None)),
         );
+
         let mut connections = Vec::new();
         for (tuple @ (from, to, proto), age_s) in ages {
             let source = self.owner(from)?;
@@ -159,6 +146,9 @@ impl Inspector {
                 self.owner(to.ip())?
             };
             let is_internal = destination != Owner::Pod && destination != Owner::Other;
+
+            // No policy applies to a pod's connections to itself, or to the node's to itself and to
+            // its own pods.
             if from == to.ip()
                 || source == Owner::Node && (is_internal || self.is_local_pod(to.ip().into())?)
             {
@@ -168,6 +158,7 @@ impl Inspector {
                 PROTO_TCP => "TCP",
                 PROTO_UDP => "UDP",
                 PROTO_SCTP => "SCTP",
+                // Policies cannot name other protocols.
                 _ => continue,
             };
             let port = to.port();
@@ -184,6 +175,7 @@ impl Inspector {
                 domain,
             });
         }
+
         Ok(Observed {
             connections,
             is_partial,
@@ -202,6 +194,7 @@ impl Inspector {
         } else {
             Vec::new()
         };
+
         for netns in pods {
             sockets.extend(
                 in_netns(netns, tcp_connections)
@@ -210,6 +203,7 @@ impl Inspector {
                     .unwrap_or_default(),
             );
         }
+
         let mut backends = HashMap::new();
         let mut frontends = Vec::new();
         for row in self
@@ -229,6 +223,7 @@ impl Inspector {
                 frontends.push((from.ip(), to, row.proto));
             }
         }
+
         let mut open = Vec::new();
         // A socket whose packets are translated has the Service as its peer.
         for ends @ [from, to] in sockets
@@ -244,6 +239,7 @@ impl Inspector {
                 open.push((from.ip(), to, PROTO_TCP));
             }
         }
+
         for list in [&mut open, &mut frontends] {
             list.sort_unstable();
             list.dedup();

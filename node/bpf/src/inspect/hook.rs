@@ -45,6 +45,8 @@ impl Inspector {
             .map(|(prefix, ..)| self.pinned_program(&format!("{prefix}{ifindex}")));
         let chain: Vec<u32> = chain.collect::<io::Result<_>>().context(what)?;
         let mut hook = Hook::default();
+
+        // The pin of a tc filter is a symbolic link.
         let ids = if self.pins.link(pin).is_symlink() || !has_tcx() {
             Clsact::open().and_then(|clsact| clsact.programs(ifindex, attach_type == TCX_INGRESS))
         } else {
@@ -57,14 +59,16 @@ impl Inspector {
             if id == pinned {
                 hook.own = Some(info.tag);
             }
+
+            // The programs that add and strip a temporary header are Skep's too.
             if id == pinned || chain.contains(&id) {
                 continue;
             }
             let text = program_text(id, &info);
             if hook.own.is_none() {
-                hook.before.push(text)
+                hook.before.push(text);
             } else {
-                hook.after.push(text)
+                hook.after.push(text);
             }
         }
         Ok(hook)
@@ -119,6 +123,7 @@ impl Inspector {
                 );
             }
         }
+
         let text = |(program, hook): &(String, String)| {
             format!("{} at {hook}", program.split(' ').next().unwrap_or(""))
         };
@@ -164,12 +169,14 @@ impl Inspector {
         if self.pins.has_former() || self.config()?.flags.contains(ConfigFlags::DETACHED) {
             return Ok(Vec::new());
         }
+
         let mut found = Vec::new();
         for (program, _) in AT_CGROUP {
             if !self.is_at_sockets(program)? {
                 found.push(difference(format!("cgroup {program}"), program, ""));
             }
         }
+
         let config = self.config()?;
         for (ifindex, (place, hooks)) in self.interfaces_with_programs(config.overlay)? {
             let is_shared = config.flags.contains(ConfigFlags::FOREIGN)
@@ -177,12 +184,14 @@ impl Inspector {
                     .get(&ifindex)?
                     .is_some_and(|interface| interface.is_secondary != 0);
             for &(prefix, program, attach_type) in hooks {
+                // There is only one tunnel, so its pins have no interface index.
                 let pin = if ifindex == config.overlay {
                     prefix.to_owned()
                 } else {
                     format!("{prefix}{ifindex}")
                 };
                 let hook = match self.hook(&pin, ifindex, attach_type) {
+                    // An interface that is gone has no programs.
                     Err(Error::Sys { source, .. })
                         if source.raw_os_error() == Some(libc::ENODEV) =>
                     {
@@ -224,6 +233,7 @@ impl Inspector {
                 &AT_UPLINK[..]
             }
         };
+
         let uplinks = self.maps[INTERFACES]
             .dump()?
             .into_iter()
@@ -234,6 +244,7 @@ impl Inspector {
                 .into_iter()
                 .map(|ifindex| (ifindex, &AT_WIREGUARD[..])),
         );
+
         let interfaces = interfaces.chain(wait_interface().map(|ifindex| (ifindex, &AT_WAIT[..])));
         Ok(pods
             .chain(interfaces.map(|(ifindex, hooks)| (ifindex, (interface_name(ifindex), hooks))))

@@ -13,7 +13,7 @@ pub enum KernelDrops {
     /// The reasons that have occurred, named as by [`crate::reason_name`].
     Traced(Vec<(&'static str, Counter)>),
     /// Why they are not traced.
-    Untraced(&'static str),
+    Untraced(String),
 }
 
 impl Inspector {
@@ -24,13 +24,16 @@ impl Inspector {
     pub fn kernel_drops(&self) -> Result<KernelDrops, Error> {
         let names = match DROP_REASONS.as_ref() {
             Ok(reasons) => &reasons.names,
-            Err(cause) => return Ok(KernelDrops::Untraced(cause)),
+            Err(cause) => return Ok(KernelDrops::Untraced(cause.to_string())),
         };
+
+        // The daemon writes zeros if it could not attach to the tracepoint.
         if self.maps[KERNEL_LAYOUT].get(&0)? == Some(KernelLayout::default()) {
             return Ok(KernelDrops::Untraced(
-                "the kernel does not allow tracing; see the node's log",
+                "the kernel does not allow tracing; see the node's log".to_owned(),
             ));
         }
+
         let table = &self.maps[KERNEL_DROPS];
         let cpus = possible_cpus()?;
         let mut rows = Vec::new();

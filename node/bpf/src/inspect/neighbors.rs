@@ -1,20 +1,20 @@
-//! The node's neighbour table.
+//! The node's neighbor table.
 
 use skep_abi::CONFIG;
 
 use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
 use crate::kernel::probe;
-use crate::kernel::stack::{NeighbourRow, neighbours};
+use crate::kernel::stack::{NeighborRow, neighbors};
 
 impl Inspector {
-    /// The neighbours to which programs and stack send packets, sorted by address.
+    /// The neighbors to which programs and stack send packets, sorted by address.
     ///
     /// # Errors
     /// The calling thread is not in the node's network namespace, or the kernel returns an error.
-    pub fn neighbours(&self) -> Result<Vec<NeighbourRow>, Error> {
+    pub fn neighbors(&self) -> Result<Vec<NeighborRow>, Error> {
         self.require_node_netns()?;
-        let mut rows = neighbours().context(|| "list neighbours".to_owned())?;
+        let mut rows = neighbors().context(|| "list neighbors".to_owned())?;
         rows.sort_unstable_by_key(|row| row.address);
         Ok(rows)
     }

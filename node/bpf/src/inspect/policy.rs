@@ -106,6 +106,7 @@ impl Inspector {
             Metric::DropNodeEgressPolicy => (true, POLICY_EGRESS),
             _ => return Ok(None),
         };
+
         let direction = direction | if is_audit { POLICY_AUDIT } else { 0 };
         let rows = self
             .matching_rows((from, to, proto), direction, is_node)?
@@ -149,6 +150,7 @@ impl Inspector {
         } else {
             (pod.identity, pod.namespace)
         };
+
         let block = |owner| {
             maps[BLOCKS].get_at(
                 &BlockPrefix {
@@ -158,6 +160,7 @@ impl Inspector {
                 version,
             )
         };
+
         let peer = maps[IDENTITIES].get_at(&addr, version)?;
         let mut peers = BTreeSet::from([
             PEER_ANYONE,
@@ -175,6 +178,8 @@ impl Inspector {
                 _ => PEER_ANYONE,
             },
         );
+
+        // Cluster-wide CIDRs and domain names only match for egress, and for the node.
         if is_node || direction & POLICY_EGRESS != 0 {
             peers.insert(block(BLOCK_OF_CLUSTER)?);
             peers.extend(
@@ -183,6 +188,7 @@ impl Inspector {
                     .flat_map(|value| value.patterns_at(now_s())),
             );
         }
+
         let mut rows = Vec::new();
         for peer in peers {
             let key = PolicyPrefix {

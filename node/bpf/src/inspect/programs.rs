@@ -45,6 +45,8 @@ impl Inspector {
         for name in self.pins.links()? {
             let path = self.pins.link(&name);
             let what = || format!("inspect {}", path.display());
+
+            // The link may have been removed since the pins were listed.
             let Some(link) = link_info(&path).context(what)? else {
                 continue;
             };
@@ -108,11 +110,12 @@ impl Inspector {
             .context(what)?;
         let program = sys::program_by_id(info.prog_id).context(what)?;
         let mut context = sys::RunContext::default();
+
         if info.kind == LINK_XDP {
-            // `data_end` and `ingress_ifindex`
-            (context[1], context[3]) = (packet.len() as u32, ifindex);
+            context[sys::XDP_DATA_END] = packet.len() as u32;
+            context[sys::XDP_INGRESS_IFINDEX] = ifindex;
         } else {
-            context[10] = ifindex;
+            context[sys::SKB_IFINDEX] = ifindex;
         }
         sys::test_run(program.as_fd(), packet, &context, times).context(what)
     }
@@ -155,6 +158,8 @@ fn program_row(pin: &str, link: &sys::LinkInfo, info: &sys::ProgInfo) -> Program
                 None,
             )
         }
+
+        // The link has the index of the pod's side, and the pin's name that of the host's.
         LINK_NETKIT => (
             "netkit peer".to_owned(),
             find(&AT_NETKIT, pin).map(|(ifindex, ..)| ifindex),
@@ -163,6 +168,7 @@ fn program_row(pin: &str, link: &sys::LinkInfo, info: &sys::ProgInfo) -> Program
         LINK_XDP => ("xdp".to_owned(), Some(link.target as u32), None),
         kind => (format!("link type {kind}"), None, None),
     };
+
     ProgramRow {
         name: String::from_utf8_lossy(name).into_owned(),
         id: info.id,

@@ -41,8 +41,11 @@ impl Inspector {
         let map = self.maps.raw(spec);
         let size = spec.value_size as usize;
         let (_, stride) = map.value_layout()?;
+
+        // An array with one row is shown even if it is all zeros.
         let is_sparse = spec.kind.is_per_cpu() || (spec.kind.is_array() && spec.entries > 1);
         let secrets: Vec<_> = fields.iter().filter(|field| field.is_secret()).collect();
+
         // A row of the connection table keeps its bytes when it is freed.
         let state = fields.iter().find(|field| field.kind == FieldKind::CtState);
         let zeros = vec![0; size];

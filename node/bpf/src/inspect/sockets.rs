@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 
 use netlink_packet_sock_diag::inet::StateFlags;
-use skep_abi::{Be16, Ip, PROTO_TCP, PROTO_UDP, SOCK_ORIGIN, SockOrigin};
+use skep_abi::{Backend, Be16, Ip, PROTO_TCP, PROTO_UDP, SOCK_ORIGIN, SockOrigin};
 
 use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
@@ -26,13 +26,23 @@ pub struct RemovedBackend {
     pub service: u32,
     /// The backend's address.
     pub addr: Ip,
-    /// The backend's port; 0 for all, if the service has a port range.
+    /// The backend's port; 0 for all, if its connections may have any.
     pub port: Be16,
     /// IANA protocol number.
     pub proto: u8,
 }
 
 impl RemovedBackend {
+    pub(crate) fn of_row(row: &Backend) -> Self {
+        Self {
+            service: row.service,
+            addr: row.addr,
+            port: row.port,
+            proto: row.proto,
+        }
+    }
+
+    /// Whether `gone` has this backend, or its address with all ports.
     pub(crate) fn is_in(self, gone: &HashSet<Self>) -> bool {
         gone.contains(&self)
             || gone.contains(&Self {
@@ -56,31 +66,26 @@ impl Inspector {
     /// # Errors
     /// The kernel does not list its sockets, or cannot destroy them (`CONFIG_INET_DIAG_DESTROY`).
     pub fn destroy_stale_sockets(&self, gone: &HashSet<RemovedBackend>) -> Result<usize, Error> {
+        // Listing sockets is expensive, and UDP sockets are reconnected instead.
         if gone.iter().all(|one| one.proto != PROTO_TCP) {
             return Ok(0);
         }
+
         let mut stale = Vec::new();
-        self.visit_translated(
-            |socket,
-             SockOrigin {
-                 backend: addr,
-                 backend_port: port,
-                 service,
-                 ..
-             }| {
-                if peer(&socket) == (addr, port)
-                    && (RemovedBackend {
-                        service,
-                        addr,
-                        port,
-                        proto: PROTO_TCP,
-                    })
-                    .is_in(gone)
-                {
-                    stale.push(socket);
-                }
-            },
-        )?;
+        self.visit_translated(|socket, origin| {
+            let backend = RemovedBackend {
+                service: origin.service,
+                addr: origin.backend,
+                port: origin.backend_port,
+                proto: PROTO_TCP,
+            };
+
+            // The storage outlives a disconnect, after which the socket may have another peer.
+            if peer(&socket) == (backend.addr, backend.port) && backend.is_in(gone) {
+                stale.push(socket);
+            }
+        })?;
+
         let destroy = |socket: &Socket| socket.destroy(PROTO_TCP).map(usize::from);
         stale
             .iter()

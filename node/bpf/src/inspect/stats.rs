@@ -60,10 +60,13 @@ impl Inspector {
         let mut rows: BTreeMap<&str, ServiceStatsRow> = BTreeMap::new();
         let mut counted: BTreeMap<u32, _> =
             self.maps[SVC_STATS].dump_per_cpu()?.into_iter().collect();
+        // A service with ejected backends is shown even if it has had no client here.
         for (id, _) in ejected.iter().filter(|(_, count)| **count > 0) {
             counted.entry(*id).or_default();
         }
+
         for (id, per_cpu) in counted {
+            // A program may have counted for a service that was being removed.
             let Some(name) = names.get(&id) else { continue };
             let name = port_name(name);
             let row = rows.entry(name).or_insert_with(|| ServiceStatsRow {

@@ -23,7 +23,7 @@ pub struct WaitingPacket {
     pub client: SocketAddr,
     /// The address that the client has called.
     pub called: SocketAddr,
-    /// The frontend at that address. In a port range, its port is the listed one.
+    /// The frontend at that address. Its port is the listed one, which may not be the called one.
     pub frontend: SvcKey,
     /// Id of the service.
     pub service: u32,
@@ -71,6 +71,7 @@ impl WaitingPackets {
             if !packets.is_empty() {
                 return Ok(packets);
             }
+            // The buffer is empty. After a full batch, it stays ready for the next call.
             ready.clear_ready();
         }
     }
@@ -89,6 +90,7 @@ fn decode(record: &[u8]) -> Option<WaitingPacket> {
         namespace,
         tick,
     } = header;
+
     Some(WaitingPacket {
         client: SocketAddr::new(tuple.src.into(), tuple.src_port.get()),
         called: SocketAddr::new(tuple.dst.into(), tuple.dst_port.get()),

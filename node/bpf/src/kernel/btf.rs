@@ -41,6 +41,7 @@ impl<'a> Btf<'a> {
                 .get(header(1)? + header(index)?..)?
                 .get(..header(index + 1)?)
         };
+
         let mut rest = section(2)?;
         let mut btf = Self {
             types: Vec::new(),
@@ -87,6 +88,7 @@ impl<'a> Btf<'a> {
             Some((
                 self.name(word(it, 0)?)?,
                 word(it, 1)?,
+                // The high byte may have the size of a bit field.
                 word(it, 2)? & 0xff_ffff,
             ))
         };

@@ -1,6 +1,6 @@
 //! tc filters, for kernels before 6.6, which have no tcx.
 //!
-//! A filter is no object that can be pinned. In place of its link, the pin directory has a symbolic
+//! A filter cannot be pinned. In place of its link, the pin directory has a symbolic
 //! link whose text describes it.
 
 use std::os::fd::{AsRawFd as _, BorrowedFd};
@@ -61,7 +61,8 @@ impl Filter {
             priority,
             prog_id,
         } = self;
-        // If this fails for another reason than that there is none, so does the next call.
+
+        // There may be no such file. Any other error also fails the next call.
         let _ = fs::remove_file(path);
         std::os::unix::fs::symlink(
             format!(
@@ -75,6 +76,7 @@ impl Filter {
     fn request(self) -> TcMessage {
         let mut request = message(self.ifindex, parent(self.is_ingress));
         request.header.handle = HANDLE.into();
+        // The priority is in the high half, and the protocol in the low half.
         request.header.info = self.priority << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
         request.attributes.push(TcAttribute::Kind("bpf".to_owned()));
         request
@@ -125,6 +127,7 @@ impl Clsact {
             .has(filter)
             .and_then(|has| has.then(delete).transpose())
         {
+            // A filter is gone with its interface or qdisc.
             Err(error) if !matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOENT)) => {
                 Err(error)
             }

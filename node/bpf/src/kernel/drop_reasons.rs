@@ -1,6 +1,7 @@
 //! The running kernel's drop reasons and struct offsets, from its BTF (ADR 345).
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::LazyLock;
 
 use skep_abi::{KERNEL_LISTEN_OVERFLOW, KERNEL_REASONS, KernelLayout, REASON_KERNEL};
@@ -10,6 +11,7 @@ use crate::kernel::btf::{Btf, ENUM, STRUCT, Type};
 /// Reason of [`FlowEvent::reason`]: policies would deny the connection, so it wakes nothing.
 pub(crate) const REASON_WAKE_DENIED: u32 = 999;
 
+const VMLINUX: &str = "/sys/kernel/btf/vmlinux";
 const LISTEN_OVERFLOW: &str = "TCP_LISTEN_OVERFLOW";
 
 /// Reasons that are not reported.
@@ -46,13 +48,26 @@ pub(crate) struct DropReasons {
     pub(crate) names: BTreeMap<u32, String>,
 }
 
+/// Why the kernel's drop reasons are unknown.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum KernelBtfError {
+    /// The file cannot be read. Users only see this message, so it includes the cause.
+    #[error("cannot read the kernel's BTF in {VMLINUX}: {0}")]
+    Read(io::Error),
+    /// The file cannot be parsed.
+    #[error("the kernel's BTF has an unknown format")]
+    Format,
+    /// A type or a member is missing.
+    #[error("the kernel's BTF has no {0}")]
+    Missing(String),
+}
+
 /// The running kernel's reasons, or why they are unknown.
-pub(crate) static DROP_REASONS: LazyLock<Result<DropReasons, String>> = LazyLock::new(|| {
-    const PATH: &str = "/sys/kernel/btf/vmlinux";
-    let bytes = std::fs::read(PATH)
-        .map_err(|error| format!("cannot read the kernel's BTF in {PATH}: {error}"))?;
-    decode(&Btf::parse(&bytes).ok_or("the kernel's BTF has an unknown format")?)
-});
+pub(crate) static DROP_REASONS: LazyLock<Result<DropReasons, KernelBtfError>> =
+    LazyLock::new(|| {
+        let bytes = std::fs::read(VMLINUX).map_err(KernelBtfError::Read)?;
+        decode(&Btf::parse(&bytes).ok_or(KernelBtfError::Format)?)
+    });
 
 /// The name of a [`skep_abi::FlowEvent::reason`] on this host; empty if it has none.
 pub fn reason_name(reason: u32) -> &'static str {
@@ -69,11 +84,12 @@ pub fn reason_name(reason: u32) -> &'static str {
         .map_or("", String::as_str)
 }
 
-fn decode(btf: &Btf<'_>) -> Result<DropReasons, String> {
-    let lacks = |what: &str| format!("the kernel's BTF has no {what}");
+fn decode(btf: &Btf<'_>) -> Result<DropReasons, KernelBtfError> {
+    let lacks = |what: &str| KernelBtfError::Missing(what.to_owned());
     let reasons = btf
         .find(ENUM, "skb_drop_reason")
         .ok_or_else(|| lacks("enum skb_drop_reason"))?;
+    // Each enumerator is two words: its name and its value.
     let values = (0..)
         .step_by(2)
         .map_while(|at| Some((btf.name(reasons.word(at)?)?, reasons.word(at + 1)?)));
@@ -81,6 +97,7 @@ fn decode(btf: &Btf<'_>) -> Result<DropReasons, String> {
     let mut no_socket = 0;
     let shown = |name: &str| format!("kernel_{}", name.to_ascii_lowercase());
     let mut names = BTreeMap::from([(u32::from(KERNEL_LISTEN_OVERFLOW), shown(LISTEN_OVERFLOW))]);
+
     for (name, value) in values.filter(|(_, value)| *value < u32::from(KERNEL_LISTEN_OVERFLOW)) {
         let Some(name) = name
             .strip_prefix("SKB_DROP_REASON_")
@@ -88,6 +105,8 @@ fn decode(btf: &Btf<'_>) -> Result<DropReasons, String> {
         else {
             continue;
         };
+
+        // Older kernels have no such reason, so it has a row of its own on all of them.
         let row = if name == LISTEN_OVERFLOW {
             KERNEL_LISTEN_OVERFLOW
         } else {
@@ -99,6 +118,7 @@ fn decode(btf: &Btf<'_>) -> Result<DropReasons, String> {
             no_socket = value;
         }
     }
+
     let offset = |of: &str, member: &str| {
         btf.find(STRUCT, of)
             .and_then(|it| offset_of(btf, it, member))

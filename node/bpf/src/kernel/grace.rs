@@ -25,6 +25,7 @@ impl GracePeriods {
     pub(crate) fn written(&mut self, number: u64) {
         if self.written.swap(number, SeqCst) != number {
             self.wake = self.wake.take().or_else(|| self.spawn());
+            // If the channel is full, the thread will wake anyway and read the new number.
             let _is_pending = self.wake.as_ref().map(|wake| wake.try_send(()));
         }
     }
@@ -42,6 +43,7 @@ impl GracePeriods {
                 }
             }
         };
+
         std::thread::Builder::new()
             .name("grace-periods".to_owned())
             .spawn(run)

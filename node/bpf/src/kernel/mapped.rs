@@ -62,6 +62,7 @@ impl<T: Pod> MappedRows<T> {
         } else {
             libc::PROT_READ
         };
+
         // SAFETY: this is a new shared mapping of an array map, and the kernel checks the length.
         let at = unsafe {
             libc::mmap(
@@ -73,10 +74,12 @@ impl<T: Pod> MappedRows<T> {
                 0,
             )
         };
+
         if at == libc::MAP_FAILED {
             return Err(std::io::Error::last_os_error())
                 .context(|| format!("map {name} into memory"));
         }
+
         let rows = NonNull::new(at.cast()).expect("mmap without MAP_FIXED never maps at address 0");
         Ok(Self { rows, len })
     }

@@ -55,6 +55,8 @@ pub(crate) fn visit_translated(mut visit: impl FnMut(Flow)) -> io::Result<()> {
                 _ => {}
             }
         }
+
+        // Without DNAT, replies come from the original destination.
         if (flow.original.dst, flow.original.dst_port) != (flow.reply.src, flow.reply.src_port) {
             visit(flow);
         }
@@ -85,6 +87,7 @@ pub fn disable_kube_proxy_rules() -> Result<(), Error> {
             libc::NFNL_SUBSYS_NFTABLES as u16,
         )
     };
+
     let control = |message: ControlMessage| (NetfilterMessage::new(header(), message), 0);
     // Without the translations, the filters would reject all cluster IPs.
     for (chain, v4) in FILTERING
@@ -138,6 +141,7 @@ fn about_rules(
     } else {
         NetfilterProtoFamily::IPv6
     };
+
     let attributes = vec![
         RuleAttribute::Table(table.to_owned()),
         RuleAttribute::Chain(chain.to_owned()),

@@ -53,7 +53,7 @@ impl Netlink {
         Ok(count)
     }
 
-    /// Sends a request, and returns the reply if there is one before the acknowledgement.
+    /// Sends a request, and returns the reply if there is one before the acknowledgment.
     pub(crate) fn call<T>(&mut self, request: T, flags: u16) -> io::Result<Option<T>>
     where
         T: NetlinkSerializable + NetlinkDeserializable,
@@ -73,7 +73,7 @@ impl Netlink {
         self.exchange([(request, NLM_F_DUMP)], |reply| match reply {
             Ok(object) => visit(object),
             Err(error) => {
-                tracing::debug!(%error, "failed to decode a netlink message; skipping it")
+                tracing::debug!(%error, "failed to decode a netlink message; skipping it");
             }
         })
     }
@@ -95,6 +95,7 @@ impl Netlink {
             buffer.resize(start + message.buffer_len(), 0);
             message.serialize(&mut buffer[start..]);
         }
+
         self.0.send(&buffer, 0)?;
         loop {
             buffer.clear();
@@ -109,6 +110,7 @@ impl Netlink {
                     Ok(NetlinkPayload::Error(error)) if error.code.is_some() => {
                         return Err(error.to_io());
                     }
+                    // An error message without a code is an acknowledgment.
                     Ok(NetlinkPayload::Error(_) | NetlinkPayload::Done(_)) => return Ok(()),
                     Ok(_) => {}
                     Err(error) => visit(Err(io::Error::other(error))),
@@ -139,7 +141,7 @@ pub(crate) fn veth_peer(ifindex: u32) -> Option<u32> {
         match attribute {
             LinkAttribute::Link(index) => peer = Some(index),
             LinkAttribute::LinkInfo(info) => {
-                is_veth = info.contains(&LinkInfo::Kind(InfoKind::Veth))
+                is_veth = info.contains(&LinkInfo::Kind(InfoKind::Veth));
             }
             LinkAttribute::LinkNetNsId(_) => is_elsewhere = true,
             _ => {}

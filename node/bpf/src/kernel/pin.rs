@@ -61,6 +61,7 @@ impl Pins {
             }
             _ => {}
         }
+        // A pin cannot be overwritten, but it can be renamed over another.
         sys::pin(map, &beside).context(what)?;
         fs::rename(&beside, &path).context(what)
     }
@@ -114,6 +115,7 @@ impl Pins {
             ensure_bpffs(Path::new(BPFFS))
                 .context(|| format!("mount a bpf file system at {BPFFS}"))?;
         }
+
         for sub in [MAPS, "links"] {
             let dir = self.dir.join(sub);
             // When another node ends, it may remove the common directory at the same time, so this
@@ -122,6 +124,7 @@ impl Pins {
                 .or_else(|_| fs::create_dir_all(&dir))
                 .context(|| format!("create {}", dir.display()))?;
         }
+
         if !is_bpffs(&self.dir) {
             return Err(Error::NoBpffs {
                 path: self.dir.clone(),
@@ -202,7 +205,7 @@ fn check(fd: &OwnedFd, spec: &MapSpec, path: &Path) -> Result<(), Error> {
     }
 }
 
-/// Whether a map's size is part of its layout.
+/// Whether a map's size is part of its layout. Programs index such small maps with constants.
 pub(crate) fn is_fixed(spec: &MapSpec) -> bool {
     spec.entries <= skep_abi::Metric::ROWS
 }
@@ -246,8 +249,10 @@ fn ensure_bpffs(path: &Path) -> io::Result<()> {
     if is_bpffs(path) {
         return Ok(());
     }
+
     let parent = File::open(path.parent().unwrap_or(path))?;
     let _turn = Flock::lock(parent, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
+    // Another node may have mounted it while this one waited.
     if !is_bpffs(path) {
         mount(
             Some("bpf"),

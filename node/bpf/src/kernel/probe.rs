@@ -35,7 +35,7 @@ const HELPERS: [(&str, ProgramType, BpfHelper); 3] = [
     ),
 ];
 
-/// Asks the kernel for the features that the programs need. Its version says nothing, because
+/// Probes the kernel for the features that the programs need. Its version is no guide, because
 /// distributions backport features, and build kernels without them. Needs root.
 ///
 /// # Errors
@@ -49,11 +49,13 @@ pub fn probe_kernel() -> Result<(), Error> {
             feature,
         })
     };
+
     if sys::programs_at(LOOPBACK_IFINDEX, TCX_INGRESS)
         .is_err_and(|error| error.raw_os_error() == Some(libc::ENOSYS))
     {
         return lacks("bpf(2)");
     }
+
     // If a probe itself fails, loading the programs gives the better error.
     let missing = HELPERS
         .iter()
@@ -113,6 +115,7 @@ pub(crate) fn ephemeral_ports() -> Result<[u32; 2], Error> {
 pub(crate) fn socket_option(socket: &UdpSocket, name: i32) -> io::Result<u64> {
     let mut value = 0u64;
     let mut len = size_of::<u64>() as libc::socklen_t;
+
     // SAFETY: the buffer has 8 bytes and lives until the call returns.
     let ret = unsafe {
         libc::getsockopt(
@@ -123,6 +126,7 @@ pub(crate) fn socket_option(socket: &UdpSocket, name: i32) -> io::Result<u64> {
             &raw mut len,
         )
     };
+
     if ret == 0 {
         Ok(value)
     } else {

@@ -118,6 +118,7 @@ impl RawMap {
             count * copies * stride,
             "each key has its values"
         );
+
         if count == 0 {
             return Ok(());
         }
@@ -127,6 +128,7 @@ impl RawMap {
                 writes.word(0, 0).fetch_add(change, Ordering::SeqCst);
             }
         };
+
         // The high half counts the writes that have begun, and the low half those in progress.
         announce(1 << 32 | 1);
         let written = sys::update_batch(self.as_fd(), count, keys, values);

@@ -60,6 +60,7 @@ impl Query<'_> {
             );
             DefaultNla::new(INET_DIAG_REQ_SK_BPF_STORAGES, encode(&map))
         });
+
         let mut netlink = Netlink::sock_diag()?;
         for family in [AF_INET, AF_INET6] {
             netlink.dump(

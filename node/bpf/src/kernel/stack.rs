@@ -1,4 +1,4 @@
-//! The host network stack: routes, neighbours and listening sockets.
+//! The host network stack: routes, neighbors and listening sockets.
 
 use std::fs::{self, File};
 use std::io;
@@ -56,15 +56,14 @@ fn find_route(
     } else {
         (AddressFamily::Inet6, 128)
     };
+
     let mut request = RouteMessage::default();
-    (
-        request.header.address_family,
-        request.header.destination_prefix_length,
-    ) = (family, bits);
+    request.header.address_family = family;
+    request.header.destination_prefix_length = bits;
     request
         .attributes
         .push(RouteAttribute::Destination(to.ip().into()));
-    // The kernel takes the ports of no other protocols.
+    // The kernel only accepts ports for TCP and UDP.
     if matches!(proto, PROTO_TCP | PROTO_UDP) {
         let source = RouteAttribute::Sport(from.map_or(0, |(source, _)| source.port()));
         request.attributes.extend([
@@ -73,6 +72,7 @@ fn find_route(
             RouteAttribute::Dport(to.port()),
         ]);
     }
+
     if let Some((source, ifindex)) = from {
         request.header.source_prefix_length = bits;
         request.attributes.extend([
@@ -80,6 +80,7 @@ fn find_route(
             RouteAttribute::Iif(ifindex),
         ]);
     }
+
     match Netlink::route()?.call(RouteNetlinkMessage::GetRoute(request), 0) {
         Ok(Some(RouteNetlinkMessage::NewRoute(found))) => Ok(decode_route(found)),
         Ok(_) => Err(io::ErrorKind::InvalidData.into()),
@@ -103,14 +104,15 @@ fn decode_route(message: RouteMessage) -> Result<Route, NoRoute> {
         match attribute {
             RouteAttribute::Oif(ifindex) => route.ifindex = ifindex,
             RouteAttribute::PrefSource(RouteAddress::Inet(source)) => {
-                route.source = Some(source.into())
+                route.source = Some(source.into());
             }
             RouteAttribute::PrefSource(RouteAddress::Inet6(source)) => {
-                route.source = Some(source.into())
+                route.source = Some(source.into());
             }
             _ => {}
         }
     }
+
     if route.is_local || message.header.kind == RouteType::Unicast {
         Ok(route)
     } else {
@@ -118,9 +120,9 @@ fn decode_route(message: RouteMessage) -> Result<Route, NoRoute> {
     }
 }
 
-/// A neighbour of the node.
+/// A neighbor of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NeighbourRow {
+pub struct NeighborRow {
     /// The address.
     pub address: IpAddr,
     /// The interface index.
@@ -131,21 +133,21 @@ pub struct NeighbourRow {
     pub state: &'static str,
 }
 
-pub(crate) fn neighbours() -> io::Result<Vec<NeighbourRow>> {
+pub(crate) fn neighbors() -> io::Result<Vec<NeighborRow>> {
     let mut rows = Vec::new();
     Netlink::route()?.dump(
         RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()),
         |reply| {
             if let RouteNetlinkMessage::NewNeighbour(message) = reply {
-                rows.extend(decode_neighbour(message));
+                rows.extend(decode_neighbor(message));
             }
         },
     )?;
     Ok(rows)
 }
 
-/// `None` for addresses that need no neighbour, such as multicast.
-fn decode_neighbour(message: NeighbourMessage) -> Option<NeighbourRow> {
+/// `None` for addresses that need no neighbor, such as multicast.
+fn decode_neighbor(message: NeighbourMessage) -> Option<NeighborRow> {
     let state = match message.header.state {
         NeighbourState::Incomplete => "INCOMPLETE",
         NeighbourState::Reachable => "REACHABLE",
@@ -156,21 +158,23 @@ fn decode_neighbour(message: NeighbourMessage) -> Option<NeighbourRow> {
         NeighbourState::Permanent => "PERMANENT",
         _ => return None,
     };
+
     let mut address = None;
     let mut mac = None;
     for attribute in message.attributes {
         match attribute {
             NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => {
-                address = Some(ip.into())
+                address = Some(ip.into());
             }
             NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => {
-                address = Some(ip.into())
+                address = Some(ip.into());
             }
             NeighbourAttribute::LinkLayerAddress(bytes) => mac = bytes.first_chunk().copied(),
             _ => {}
         }
     }
-    Some(NeighbourRow {
+
+    Some(NeighborRow {
         address: address?,
         ifindex: message.header.ifindex,
         mac,
@@ -197,6 +201,7 @@ pub(crate) fn is_listening(address: IpAddr, port: u16, proto: u8) -> bool {
     } else {
         ("udp", UNCONNECTED)
     };
+
     // IPv6 sockets also serve IPv4, by default.
     let tables = if address.is_ipv4() {
         vec![name.to_owned(), format!("{name}6")]
@@ -219,6 +224,7 @@ fn bound(line: &str, wanted: &str) -> Option<(IpAddr, u16)> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (address, port) = fields.next()?.split_once(':')?;
     let state = fields.nth(1)?;
+    // The kernel prints an address as words of 32 bits in host order.
     let words: Vec<u32> = (0..address.len() / 8)
         .map(|word| u32::from_str_radix(address.get(word * 8..word * 8 + 8)?, 16).ok())
         .collect::<Option<_>>()?;

@@ -134,6 +134,7 @@ fn bpf<A>(command: i32, attr: &mut A) -> io::Result<i32> {
             size_of::<A>(),
         )
     };
+
     if ret < 0 {
         Err(io::Error::last_os_error())
     } else {
@@ -159,6 +160,7 @@ pub(crate) fn btf_load(btf: &[u8]) -> io::Result<OwnedFd> {
         btf_size: u32,
         log_size: u32,
     }
+
     bpf(
         BTF_LOAD,
         &mut Load {
@@ -191,8 +193,10 @@ pub(crate) fn map_create(
         btf_fd: u32,
         btf_ids: [u32; 2],
     }
+
     let (btf_fd, btf_ids) = btf.map(|(fd, ids)| (raw(fd), ids)).unwrap_or_default();
     let mut name = [0; 16];
+    // The kernel takes 15 bytes and a final zero.
     name.iter_mut()
         .zip(spec.name.bytes().take(15))
         .for_each(|(to, from)| *to = from);
@@ -318,6 +322,7 @@ pub(crate) fn visit_bytes(
     let count = info.max_entries.min(BATCH);
     let [mut keys, mut values] = [key_len, value_len].map(|len| vec![0_u8; len * count as usize]);
     let mut cursor = None;
+
     // The walk of a trie starts again if its last key is deleted.
     for _ in 0..=2 * info.max_entries.div_ceil(BATCH) {
         let (len, is_last) = next_batch(
@@ -354,6 +359,8 @@ fn next_batch(
         elem_flags: 0,
         flags: 0,
     };
+
+    // `ENOENT` marks the last batch, which may still have elements.
     let more = absent_is_false(bpf(MAP_LOOKUP_BATCH, &mut attr))?;
     *cursor = Some(next);
     Ok((attr.count as usize, !more))
@@ -392,6 +399,8 @@ pub(crate) fn delete_all(map: BorrowedFd<'_>) -> io::Result<()> {
 pub(crate) fn keys(map: BorrowedFd<'_>) -> io::Result<BTreeSet<Vec<u8>>> {
     let info = info::<MapInfo>(map)?;
     let mut keys = Vec::<Vec<u8>>::new();
+
+    // The walk starts again if its last key is deleted, so it needs a bound.
     for _ in 0..info.max_entries {
         let key = keys.last().map_or(0, |key| key.as_ptr() as u64);
         let mut next = vec![0; info.key_size as usize];
@@ -414,6 +423,8 @@ pub(crate) fn keys(map: BorrowedFd<'_>) -> io::Result<BTreeSet<Vec<u8>>> {
 pub(crate) fn zero_all(map: BorrowedFd<'_>, copies: usize) -> io::Result<()> {
     let info: MapInfo = info(map)?;
     let bytes = info.max_entries as usize * info.value_size.next_multiple_of(8) as usize * copies;
+
+    // Such arrays are large, and memory is much faster to write than batches of entries.
     if info.flags & F_MMAPABLE != 0 {
         // SAFETY: the kernel checks the length of this new mapping, which nothing else uses.
         unsafe {
@@ -433,6 +444,7 @@ pub(crate) fn zero_all(map: BorrowedFd<'_>, copies: usize) -> io::Result<()> {
         }
         return Ok(());
     }
+
     let keys = (0..info.max_entries).collect::<Vec<_>>();
     let values = vec![0u8; bytes];
     batch(
@@ -454,6 +466,7 @@ fn batch<K>(
     if count == 0 {
         return Ok(());
     }
+
     let mut attr = Batch {
         in_batch: 0,
         out_batch: 0,
@@ -539,22 +552,24 @@ fn query(fd_or_ifindex: u32, attach_type: u32, query_flags: u32) -> io::Result<V
         link_flags: u64,
         revision: u64,
     }
+
     /// The kernel's limit for one hook.
-    const MOST: usize = 64;
-    let mut ids = vec![0u32; MOST];
+    const PROGRAMS_MAX: usize = 64;
+    let mut ids = vec![0u32; PROGRAMS_MAX];
     let mut attr = Query {
         fd_or_ifindex,
         attach_type,
         query_flags,
         attach_flags: 0,
         ids: ids.as_mut_ptr() as u64,
-        count: MOST as u32,
+        count: PROGRAMS_MAX as u32,
         pad: 0,
         attach_flags_of: 0,
         link_ids: 0,
         link_flags: 0,
         revision: 0,
     };
+
     bpf(PROG_QUERY, &mut attr)?;
     ids.truncate(attr.count as usize);
     Ok(ids)
@@ -583,6 +598,15 @@ struct Run {
 
 /// Context of a test run: the first fields of `__sk_buff`, or `xdp_md`.
 pub(crate) type RunContext = [u32; 11];
+
+/// Index of `__sk_buff::mark` in a [`RunContext`].
+pub(crate) const SKB_MARK: usize = 2;
+/// Index of `__sk_buff::ifindex`.
+pub(crate) const SKB_IFINDEX: usize = 10;
+/// Index of `xdp_md::data_end`.
+pub(crate) const XDP_DATA_END: usize = 1;
+/// Index of `xdp_md::ingress_ifindex`.
+pub(crate) const XDP_INGRESS_IFINDEX: usize = 3;
 
 /// Runs a program on `packet`, `times` times in a row. The context's interface is in the calling
 /// thread's network namespace. No packet is sent. Returns the last verdict and the time of one run,
@@ -614,6 +638,7 @@ pub(crate) fn test_run(
         batch_size: 0,
         pad: 0,
     };
+
     bpf(PROG_TEST_RUN, &mut attr)?;
     out.truncate(attr.size_out as usize);
     *packet = out;

@@ -60,11 +60,13 @@ impl<K: Plain + Default, V: Plain + Default> Table<K, V> {
         let mut element = Sealed::<V>::default();
         for _ in 0..READS_MAX {
             let len = self.raw.spec.value_size as usize;
+
             // SAFETY: the element begins with the map's value, and any bytes are valid for it.
             let bytes = unsafe { std::slice::from_raw_parts_mut((&raw mut element).cast(), len) };
             if !sys::lookup(self.raw.as_fd(), key, bytes).context(|| self.raw.what("read"))? {
                 return Ok(None);
             }
+
             // The seal stays zero if the map has none, or if `bpftool` has written the entry.
             if element.seal == [0; 2] || element.seal == Sealed::new(key, element.value).seal {
                 break;
@@ -173,7 +175,7 @@ impl<K: Plain + Default, V: Plain + Default> Table<K, V> {
                 }
                 // One bucket of the hash has more elements than a batch.
                 Err(error) if error.raw_os_error() == Some(libc::ENOSPC) && len < len_max => {
-                    len *= 2
+                    len *= 2;
                 }
                 Err(error) => return Err(error).context(|| self.raw.what("list")),
             }

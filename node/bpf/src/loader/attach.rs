@@ -39,7 +39,7 @@ pub(crate) const LINK_CGROUP: u32 = 3;
 pub(crate) const LINK_XDP: u32 = 6;
 pub(crate) const LINK_TCX: u32 = 11;
 pub(crate) const LINK_NETKIT: u32 = 13;
-/// Stands for a filter.
+/// Not a link type of the kernel: it marks a tc filter.
 pub(crate) const LINK_CLSACT: u32 = u32::MAX;
 
 /// Programs for a kind of interface, in attach order: pin name prefix (followed by the ifindex),
@@ -51,7 +51,7 @@ pub(crate) static AT_POD: AtInterface = [
     ("podin_", "pod_ingress", TCX_EGRESS),
     ("pod_", "pod_egress", TCX_INGRESS),
 ];
-/// Also at the pod's side of a netkit pair. It is only a shortcut.
+/// Also at the pod's side of a netkit pair. This program is only an optimization.
 pub(crate) static AT_NETKIT: AtInterface<1> = [("netkit_", "pod_netkit", NETKIT_PEER)];
 /// At the host side of the veth of another CNI's pod. Only a service proxy loads them.
 pub(crate) static AT_FOREIGN_POD: AtInterface = [
@@ -85,7 +85,7 @@ pub(crate) static AT_WIREGUARD: AtInterface<1> = [("wireguard_", "wg_ingress", T
 /// A veth pair. The route to the wait address leads into the first, and the second has the program.
 pub(crate) const WAIT_DEVICES: [&str; 2] = ["skep-wait", "skep-wait-peer"];
 
-/// In the drivers of these interfaces.
+/// In the drivers of external interfaces.
 const IN_DRIVER: AtInterface<1> = [("xdp_", "host_xdp", XDP)];
 /// `XDP_FLAGS_DRV_MODE`
 const NATIVE: u32 = 1 << 2;
@@ -329,13 +329,18 @@ pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error>
         .iter()
         .find_map(|all| find(all, &name))
         .or_else(|| find_uplink(&name));
+
+        // The pins of the cgroup and the tunnel are replaced by their own functions.
         let Some((ifindex, program, attach_type)) = known else {
             continue;
         };
         let target = Target::interface(ifindex, attach_type);
-        if !programs.find(program).map_or(Ok(false), |program| {
-            replace(pins, &name, program.as_fd(), &target)
-        })? {
+        let is_replaced = match programs.find(program) {
+            Some(program) => replace(pins, &name, program.as_fd(), &target)?,
+            // Only a service proxy loads the programs for the pods of another CNI.
+            None => false,
+        };
+        if !is_replaced {
             detach(pins, &name)?;
         }
     }
@@ -384,9 +389,12 @@ impl Target {
 }
 
 fn attach(pins: &Pins, name: &str, program: BorrowedFd<'_>, target: &Target) -> Result<(), Error> {
+    // Replacing the program of an existing link leaves no gap for packets.
     if replace(pins, name, program, target)? {
         return Ok(());
     }
+
+    // The pin may be that of an interface that no longer exists.
     detach(pins, name)?;
     if let Some(clsact) = pins
         .clsact
@@ -395,6 +403,7 @@ fn attach(pins: &Pins, name: &str, program: BorrowedFd<'_>, target: &Target) -> 
     {
         return attach_filter(clsact, pins, name, program, target);
     }
+
     let link = sys::link_create(
         program,
         target.fd_or_ifindex,
@@ -416,6 +425,7 @@ fn attach_filter(
     const PRIORITY: usize = 20;
     let ifindex = target.fd_or_ifindex;
     let what = || format!("attach {name} as a tc filter");
+
     match clsact.ensure_qdisc(ifindex) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
             return Err(Error::IngressQdisc {
@@ -424,6 +434,8 @@ fn attach_filter(
         }
         ensured => ensured.context(what)?,
     }
+
+    // Filters run in the order of their priorities, which must be that of the list.
     let priority = PRIORITY
         + AT_L3_UPLINK
             .iter()
@@ -436,13 +448,14 @@ fn attach_filter(
         priority: priority as u32,
         prog_id,
     };
+
     clsact
         .attach(filter, program)
         .and_then(|()| filter.write(&pins.link(name)))
         .context(what)
 }
 
-/// What a pin of a link or a filter says; `None` if there is no such pin.
+/// Describes the pin of a link or a filter; `None` if there is no such pin.
 pub(crate) fn link_info(path: &Path) -> io::Result<Option<sys::LinkInfo>> {
     let Some(Filter {
         ifindex,
@@ -455,6 +468,7 @@ pub(crate) fn link_info(path: &Path) -> io::Result<Option<sys::LinkInfo>> {
             .map(|link| sys::info(link.as_fd()))
             .transpose();
     };
+
     let target = Target::interface(ifindex, if is_ingress { TCX_INGRESS } else { TCX_EGRESS }).id;
     Ok(Some(sys::LinkInfo {
         kind: LINK_CLSACT,
@@ -494,6 +508,7 @@ fn replace(
 ) -> Result<bool, Error> {
     let path = pins.link(name);
     let what = || format!("replace the program of link {name}");
+
     if !is_attached(pins, name, target)? {
         return Ok(false);
     }
@@ -505,7 +520,9 @@ fn replace(
             })
             .context(what),
     };
+
     match replaced {
+        // The interface or the pin has disappeared since the check.
         Err(Error::Sys { source, .. })
             if matches!(
                 source.raw_os_error(),
@@ -522,6 +539,7 @@ fn replace(
 /// kernel closes a link some time after its last pin is gone, and runs the program until then.
 pub(crate) fn detach(pins: &Pins, name: &str) -> Result<(), Error> {
     let path = pins.link(name);
+    // Only a daemon that attaches filters keeps a netlink socket open.
     let detached = match (Filter::read(&path), &pins.clsact) {
         (Some(filter), Some(clsact)) => clsact.detach(filter),
         (Some(filter), None) => Clsact::open().and_then(|clsact| clsact.detach(filter)),

@@ -32,6 +32,7 @@ pub(crate) fn replace(pins: &Pins, maps: &Maps, full: Full) -> Result<u32, Error
     let Some(entries) = next_size(spec, &full) else {
         return Err(full.into());
     };
+
     let what = || {
         format!(
             "resize map {} from {} to {entries} entries",
@@ -44,14 +45,15 @@ pub(crate) fn replace(pins: &Pins, maps: &Maps, full: Full) -> Result<u32, Error
     Ok(entries)
 }
 
-/// Leaves headroom, or the next change would reload all programs again. `None` at the limit.
+/// The new size of a full map; `None` at the limit. It leaves headroom, because each resize reloads
+/// all programs.
 fn next_size(spec: &MapSpec, full: &Full) -> Option<u32> {
-    let most = MAP_BYTES_MAX / (spec.key_size + spec.value_size).max(1);
+    let entries_max = MAP_BYTES_MAX / (spec.key_size + spec.value_size).max(1);
     let entries = full
         .capacity
         .saturating_mul(2)
         .max(full.needed.saturating_add(full.needed / 2))
-        .min(most);
+        .min(entries_max);
     (entries > full.capacity && entries >= full.needed).then_some(entries)
 }
 
@@ -63,7 +65,7 @@ mod tests {
 
     #[test]
     fn maps_double_up_to_the_limit() {
-        let most = MAP_BYTES_MAX / (SVC.key_size + SVC.value_size);
+        let entries_max = MAP_BYTES_MAX / (SVC.key_size + SVC.value_size);
         let next = |capacity, needed| {
             next_size(
                 &SVC,
@@ -75,9 +77,12 @@ mod tests {
             )
         };
         assert_eq!(
-            [next(100, 101), next(100, 1_000), next(100, most)],
-            [Some(200), Some(1_500), Some(most)]
+            [next(100, 101), next(100, 1_000), next(100, entries_max)],
+            [Some(200), Some(1_500), Some(entries_max)]
         );
-        assert_eq!([next(100, most + 1), next(most, most)], [None, None]);
+        assert_eq!(
+            [next(100, entries_max + 1), next(entries_max, entries_max)],
+            [None, None]
+        );
     }
 }

@@ -73,6 +73,7 @@ fn describe(btf: &Btf<'_>, spec: &MapSpec) -> Option<Vec<Field>> {
             .find(|(name, ..)| *name == member)?;
         flatten(btf, btf.get(btf.get(pointer)?.size_or_type)?, part(is_key))
     };
+
     let mut fields = [declared("key", true)?, declared("value", false)?].concat();
     fields.sort_by_key(|field| field.offset);
     for field in fields.iter_mut().filter(|field| field.name.is_empty()) {
@@ -102,6 +103,7 @@ fn flatten<'a>(btf: &Btf<'a>, of: &Type<'a>, at: Field) -> Option<Vec<Field>> {
             at.offset + offset,
         )
     };
+
     let kind = match (of.kind, of.name) {
         (btf::INT, _) if of.word(0)? & SIGNED != 0 => FieldKind::Signed,
         (btf::INT | btf::ENUM, _) => FieldKind::Unsigned,
@@ -109,6 +111,7 @@ fn flatten<'a>(btf: &Btf<'a>, of: &Type<'a>, at: Field) -> Option<Vec<Field>> {
         (btf::STRUCT, "Be16") => FieldKind::Port,
         (btf::STRUCT, "CtState") => FieldKind::CtState,
         (btf::STRUCT, "CtKind") => FieldKind::CtKind,
+        // A name is a length of two bytes, followed by its text.
         (btf::STRUCT, "Name") => {
             let text = Field {
                 kind: FieldKind::Text,
@@ -130,6 +133,7 @@ fn flatten<'a>(btf: &Btf<'a>, of: &Type<'a>, at: Field) -> Option<Vec<Field>> {
                 members.map(|(name, id, bit)| flatten(btf, btf.get(id)?, below(name, bit / 8)));
             return Some(members.collect::<Option<Vec<_>>>()?.concat());
         }
+
         // Fields must not overlap, so the first member stands for the union, under its own name.
         (btf::UNION, _) => {
             let (name, id, _) = btf.members(of).into_iter().next()?;
@@ -139,6 +143,8 @@ fn flatten<'a>(btf: &Btf<'a>, of: &Type<'a>, at: Field) -> Option<Vec<Field>> {
         (btf::ARRAY, _) => {
             let element = btf.get(of.word(0)?)?;
             let len = of.word(2)?;
+            // An array of plain elements is one field. An array of structs has fields for each
+            // element.
             if let [only] = flatten(btf, element, at.clone())?.as_slice() {
                 return Some(vec![Field {
                     count: only.count * len,
@@ -156,6 +162,7 @@ fn flatten<'a>(btf: &Btf<'a>, of: &Type<'a>, at: Field) -> Option<Vec<Field>> {
         }
         _ => return None,
     };
+
     Some(vec![Field {
         kind,
         width: of.size_or_type as u8,
@@ -176,13 +183,16 @@ impl Encoder {
             strings: vec![0],
             types: 0,
         };
+
         to.add("u32", btf::INT, 4, &[32]);
         let (key, value) = fields.split_at(fields.partition_point(|field| field.is_key));
+        // The kernel requires an integer as the key of an array.
         let key = if spec.kind.is_array() {
             Self::INDEX
         } else {
             to.add_struct("key", key, 0, spec.key_size)
         };
+
         let value = to.add_struct("value", value, spec.key_size, spec.value_size);
         let types_len = 4 * to.words.len() as u32;
         let header = [HEADER_LEN, 0, types_len, types_len, to.strings.len() as u32];
@@ -225,6 +235,7 @@ impl Encoder {
             FieldKind::Signed => (format!("s{}", 8 * width), width, SIGNED),
             _ => (format!("u{}", 8 * width), width, 0),
         };
+
         let element = self.add(&name, btf::INT, width, &[sign | (8 * width)]);
         if bytes == width {
             element

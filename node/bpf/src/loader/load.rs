@@ -40,9 +40,9 @@ impl Programs {
                     .context(|| format!("pin map {}", spec.name))?;
             }
         }
+
         let programs = Self::load_some(pins, |name| foreign_pods || !name.starts_with("foreign_"))?;
-        // Checked again, because the objects may have been built with another version of
-        // `skep-abi`.
+        // The object may have been built with another version of `skep-abi`.
         for spec in &MAPS {
             pins.require_map(spec)?;
         }
@@ -77,12 +77,14 @@ impl Programs {
         let elf = object_bytes().context(|| "decompress the eBPF object".to_owned())?;
         let mut object = open_object(&elf, pins, reads_kernel)
             .map_err(|source| Error::Object(Box::new(source)))?;
+        // Two threads take programs from this queue.
         let queue = Mutex::new(
             object
                 .programs_mut()
                 .filter(|(name, _)| is_wanted(name))
                 .collect::<Vec<_>>(),
         );
+
         let load = |(name, program): (&str, &mut Program)| match load_program(program) {
             Ok(fd) => Ok((name.to_owned(), fd)),
             Err(source) => Err(Error::Program {
@@ -90,12 +92,14 @@ impl Programs {
                 source: Box::new(source),
             }),
         };
+
         let next = || queue.lock().pop();
         let work = || {
             std::iter::from_fn(next)
                 .map(load)
                 .collect::<Result<Vec<_>, _>>()
         };
+
         // The verifier takes most of the time, and runs in parallel.
         let (own, others) = std::thread::scope(|scope| {
             let other = scope.spawn(work);

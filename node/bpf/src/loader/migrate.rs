@@ -56,13 +56,17 @@ impl Migration {
         // An earlier daemon ended before its new maps were complete, so programs still use the old
         // ones.
         pins.restore_former()?;
+
         if let Some(found) = pinned_version(pins)?.filter(|found| *found < ABI_VERSION_MIN) {
             return Err(Error::TooOld { found });
         }
         let keeps_table = has_table(pins, sizes);
+
+        // Without attached programs, no traffic depends on the pinned maps.
         if pins.links()?.is_empty() || (keeps_table && !is_outdated(pins)?) {
             return Ok(None);
         }
+
         pins.set_aside()?;
         let connections = if keeps_table {
             None
@@ -74,19 +78,22 @@ impl Migration {
             former: Vec::new(),
             connections,
         };
+
         for spec in MAPS
             .iter()
             .filter(|spec| keeps_table || !TABLE.contains(spec))
         {
             let path = pins.former(spec);
             let what = || format!("keep map {}", path.display());
+
+            // The earlier version did not have this map.
             let Some(map) = sys::open_pin(&path).context(what)? else {
                 continue;
             };
             let info: sys::MapInfo = sys::info(map.as_fd()).context(what)?;
             let is_kept = spec.kept_or_else.is_some() || TABLE.contains(spec);
             if is_kept && difference(&info, spec).is_none() {
-                // A pool tells by the number of links that the map is in use.
+                // A pool of programs counts hard links to see whether a map is in use.
                 std::fs::hard_link(&path, pins.map(spec)).context(what)?;
                 continue;
             }
@@ -100,12 +107,14 @@ impl Migration {
                     );
                 }
             }
+
             // A map that has grown keeps its size.
             if !is_fixed(spec) && spec.kind.is_listable() {
                 let map = create_map(spec, sizes.of(spec).max(info.max_entries)).context(what)?;
                 sys::pin(map.as_fd(), &pins.map(spec)).context(what)?;
             }
         }
+
         tracing::info!(
             abi = ABI_VERSION,
             "map layout changed; programs will be replaced once the new maps are populated"
@@ -145,6 +154,7 @@ impl Migration {
                 .zip(values.chunks(info.value_size as usize))
             {
                 let mut value = value.to_vec();
+                // Values only grow at the end, where zeros keep the earlier behavior.
                 value.resize(spec.value_size as usize, 0);
                 sys::add(map.as_fd(), key, &value).context(what)?;
             }
@@ -170,6 +180,7 @@ fn is_outdated(pins: &Pins) -> Result<bool, Error> {
     if pinned_version(pins)?.is_some_and(|it| it != ABI_VERSION) {
         return Ok(true);
     }
+
     for spec in &MAPS {
         let path = pins.map(spec);
         let what = || format!("inspect {}", path.display());
@@ -203,7 +214,7 @@ fn pinned_version(pins: &Pins) -> Result<Option<u32>, Error> {
 }
 
 /// Whether programs write the map, and only the length of values differs. Values may only grow at
-/// the end, where 0 means the behaviour before.
+/// the end, where 0 means the behavior before.
 fn is_extended(info: &sys::MapInfo, spec: &MapSpec) -> bool {
     spec.name != NAMES.name
         && matches!(spec.kind, MapKind::Hash | MapKind::LruHash)

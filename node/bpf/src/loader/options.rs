@@ -79,6 +79,26 @@ const TIMEOUTS: [(&str, &[CtState], u64); 13] = [
     ("generic", &[CtState::GENERIC], 600),
 ];
 
+/// An invalid timeout or map size.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidOption {
+    /// No timeout has this name.
+    #[error("unknown state {0:?}: expected one of {known}", known = timeout_names())]
+    UnknownState(String),
+    /// The timeout with this name is out of range.
+    #[error("invalid timeout for {0}: expected 1s to 8760h")]
+    Timeout(String),
+    /// An item of a list of sizes has no `=`.
+    #[error("expected MAP=ENTRIES, such as AFFINITY=100000")]
+    SizeSyntax,
+    /// No map with this name can be resized.
+    #[error("cannot set the size of {0:?}: expected one of {known}", known = resizable_names())]
+    NotResizable(String),
+    /// The size of this map is out of range.
+    #[error("invalid size of {0}: expected 1 to 16777216")]
+    Size(String),
+}
+
 /// Idle timeouts of tracked connections, by state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts(pub(crate) CtTimeouts);
@@ -88,15 +108,12 @@ impl Timeouts {
     ///
     /// # Errors
     /// The name is unknown, or the timeout is not from a second to a year.
-    pub fn with(mut self, name: &str, timeout: Duration) -> Result<Self, String> {
+    pub fn with(mut self, name: &str, timeout: Duration) -> Result<Self, InvalidOption> {
         let Some((_, states, _)) = TIMEOUTS.iter().find(|(known, ..)| *known == name) else {
-            return Err(format!(
-                "unknown state {name:?}: expected one of {}",
-                TIMEOUTS.map(|(name, ..)| name).join(", ")
-            ));
+            return Err(InvalidOption::UnknownState(name.to_owned()));
         };
         if !(Duration::from_secs(1)..=Duration::from_hours(8_760)).contains(&timeout) {
-            return Err(format!("invalid timeout for {name}: expected 1s to 8760h"));
+            return Err(InvalidOption::Timeout(name.to_owned()));
         }
         for state in *states {
             self.0[usize::from(state.0)] = timeout.as_nanos().div_ceil(1 << CT_TICK_BITS) as u32;
@@ -141,46 +158,46 @@ impl Default for MapSizes {
 }
 
 impl FromStr for MapSizes {
-    type Err = String;
+    type Err = InvalidOption;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidOption> {
         let mut sizes = Self::default();
         for pair in text.split(',') {
             let (name, size) = pair
                 .trim()
                 .split_once('=')
-                .ok_or("expected MAP=ENTRIES, such as AFFINITY=100000")?;
-            let Some(index) = MAPS
+                .ok_or(InvalidOption::SizeSyntax)?;
+            let index = MAPS
                 .iter()
                 .position(|spec| spec.name == name && is_resizable(spec))
-            else {
-                let mut names: Vec<_> = MAPS
-                    .iter()
-                    .filter(|spec| is_resizable(spec))
-                    .map(|spec| spec.name)
-                    .collect();
-                names.sort_unstable();
-                return Err(format!(
-                    "cannot set the size of {name:?}: expected one of {}",
-                    names.join(", ")
-                ));
-            };
+                .ok_or_else(|| InvalidOption::NotResizable(name.to_owned()))?;
             let size = size
                 .parse()
                 .ok()
                 .filter(|size| (1..=1 << 24).contains(size));
-            sizes.0[index] =
-                size.ok_or_else(|| format!("invalid size of {name}: expected 1 to 16777216"))?;
+            sizes.0[index] = size.ok_or_else(|| InvalidOption::Size(name.to_owned()))?;
         }
         Ok(sizes)
     }
 }
 
-/// Programs know the lengths of most arrays. `CT_INDEX` follows the connection table, and `DOMAINS`
-/// the limit on policies.
+fn timeout_names() -> String {
+    TIMEOUTS.map(|(name, ..)| name).join(", ")
+}
+
+fn resizable_names() -> String {
+    let resizable = MAPS.iter().filter(|spec| is_resizable(spec));
+    let mut names: Vec<_> = resizable.map(|spec| spec.name).collect();
+    names.sort_unstable();
+    names.join(", ")
+}
+
+/// Whether users may set the size of a map.
 fn is_resizable(spec: &MapSpec) -> bool {
     match spec.kind {
+        // The lengths of the other arrays are compiled into the programs.
         MapKind::Array | MapKind::PerCpuArray | MapKind::RingBuf => spec.grows,
+        // `CT_INDEX` is sized with the connection table, and `DOMAINS` for the limit on policies.
         _ => !is_fixed(spec) && ![*CT_INDEX, *DOMAINS].contains(spec),
     }
 }
@@ -255,12 +272,15 @@ impl Sizes {
         {
             return size;
         }
+
         match spec.name {
             name if name == SVC.name => self.services,
             name if name == NAMES.name => spec.entries.max(self.services / 2),
             name if name == BACKENDS.name => self.backends,
             name if name == CONNTRACK.name || name == CT_BYTES.name => self.connections,
+            // Each connection has an entry for both directions.
             name if name == CT_INDEX.name => self.connections.saturating_mul(2),
+            // A node with a larger connection table also has more clients.
             name if name == AFFINITY.name || name == UDP_ORIGIN.name => {
                 spec.entries * self.connections.div_ceil(CONNTRACK.entries)
             }
@@ -315,7 +335,7 @@ mod tests {
             ("ATTEMPTS=1", "cannot set the size"),
             ("SOCK_ORIGIN=1", "cannot set the size"),
         ] {
-            let error = bad.parse::<MapSizes>().map(drop).unwrap_err();
+            let error = bad.parse::<MapSizes>().map(drop).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

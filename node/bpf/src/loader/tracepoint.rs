@@ -6,11 +6,22 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use skep_abi::{KERNEL_LAYOUT, KernelLayout};
 
 use crate::error::Error;
-use crate::kernel::drop_reasons::DROP_REASONS;
+use crate::kernel::drop_reasons::{DROP_REASONS, KernelBtfError};
 use crate::kernel::pin::Pins;
 use crate::kernel::sys;
 use crate::kernel::table::Table;
 use crate::loader::load::{Programs, TRACEPOINT_PROGRAM};
+
+/// Why the kernel's drops cannot be traced.
+#[derive(Debug, thiserror::Error)]
+enum TraceError {
+    #[error("{0}")]
+    Btf(&'static KernelBtfError),
+    #[error("the kernel refused the program")]
+    Refused,
+    #[error("cannot attach to tracepoint kfree_skb: {0}")]
+    Attach(std::io::Error),
+}
 
 /// Traces the kernel's drops until the link is closed. `None` if this kernel cannot.
 pub(crate) fn trace_drops(pins: &Pins, programs: &Programs) -> Result<Option<OwnedFd>, Error> {
@@ -18,21 +29,19 @@ pub(crate) fn trace_drops(pins: &Pins, programs: &Programs) -> Result<Option<Own
         tracing::warn!(
             %error,
             "failed to trace the kernel's drops; only Skep's are reported"
-        )
+        );
     });
     let (link, layout) = traced.ok().unzip();
     Table::open(pins, KERNEL_LAYOUT)?.put(&0_u32, &layout.unwrap_or_default())?;
     Ok(link)
 }
 
-fn attach(programs: &Programs) -> Result<(OwnedFd, KernelLayout), String> {
-    let layout = DROP_REASONS.as_ref()?.layout;
+fn attach(programs: &Programs) -> Result<(OwnedFd, KernelLayout), TraceError> {
+    let layout = DROP_REASONS.as_ref().map_err(TraceError::Btf)?.layout;
     let program = programs
         .find(TRACEPOINT_PROGRAM)
-        .ok_or("the kernel refused the program")?;
-    let link = sys::raw_tracepoint_open(program.as_fd(), c"kfree_skb");
-    Ok((
-        link.map_err(|error| format!("cannot attach to tracepoint kfree_skb: {error}"))?,
-        layout,
-    ))
+        .ok_or(TraceError::Refused)?;
+    let link =
+        sys::raw_tracepoint_open(program.as_fd(), c"kfree_skb").map_err(TraceError::Attach)?;
+    Ok((link, layout))
 }

@@ -44,6 +44,7 @@ pub(crate) fn attach(
             return attach::attach_l3_uplink(pins, programs, interface.ifindex);
         }
         attach::attach_uplink(pins, programs, interface.ifindex)?;
+
         // The XDP program leaves some packets to the tc programs, so these come first.
         sync_driver(pins, programs, interface, xdp, tunnel)
     };
@@ -53,7 +54,7 @@ pub(crate) fn attach(
         .fold(Ok(()), Result::and)
 }
 
-/// Turns an error at a secondary interface into a warning, because nobody has asked for that one.
+/// Turns an error at a secondary interface into a warning, because Skep has only detected it.
 pub(crate) fn tolerate(interface: &InterfaceSpec, outcome: Result<(), Error>) -> Result<(), Error> {
     match outcome {
         Err(error) if interface.is_secondary => {
@@ -80,9 +81,11 @@ fn sync_driver(
 ) -> Result<(), Error> {
     let wanted = match xdp {
         Xdp::Off => false,
+        // On a veth, XDP would disable the offloads of the peer.
         Xdp::Auto => !interface.is_veth && !tunnel,
         Xdp::Native => true,
     };
+
     if !wanted || interface.is_secondary {
         return attach::detach_driver(pins, interface.ifindex);
     }
@@ -116,6 +119,7 @@ pub(crate) fn row(config: &Config, interface: &InterfaceSpec) -> Interface {
             first.unwrap_or(own)
         }
     };
+
     let gateway_v6 = interface.gateway_v6.map_or(Ip::NONE, Ip::from);
     Interface {
         v4: name(config.node_v4, true),

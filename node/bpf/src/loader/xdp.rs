@@ -19,6 +19,11 @@ pub enum Xdp {
     Off,
 }
 
+/// A text that names no [`Xdp`] mode.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid XDP mode {0:?}: expected auto, native or off")]
+pub struct InvalidXdp(String);
+
 const NAMES: [(Xdp, &str); 3] = [
     (Xdp::Auto, "auto"),
     (Xdp::Native, "native"),
@@ -35,13 +40,13 @@ impl fmt::Display for Xdp {
 }
 
 impl FromStr for Xdp {
-    type Err = String;
+    type Err = InvalidXdp;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidXdp> {
         let found = NAMES.iter().find(|(_, name)| *name == text);
         found
             .map(|(xdp, _)| *xdp)
-            .ok_or_else(|| format!("invalid XDP mode {text:?}: expected auto, native or off"))
+            .ok_or_else(|| InvalidXdp(text.to_owned()))
     }
 }
 
@@ -57,7 +62,7 @@ mod tests {
         assert!(
             "drv"
                 .parse::<Xdp>()
-                .is_err_and(|error| error.contains("native"))
+                .is_err_and(|error| error.to_string().contains("native"))
         );
     }
 }

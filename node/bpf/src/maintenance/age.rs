@@ -1,4 +1,4 @@
-//! Moves counters to their end, so that `./x soak --aged` sees them wrap.
+//! Sets counters close to their maximum, so that `./x soak --aged` sees them wrap.
 
 use std::collections::BTreeSet;
 use std::os::fd::AsFd as _;
@@ -16,7 +16,7 @@ use crate::kernel::mapped::MappedRows;
 use crate::kernel::sys;
 use crate::kernel::table::Table;
 
-/// A counter that was at its end has wrapped once it is below this.
+/// A counter that was at its maximum has wrapped once it is below this.
 const HALF: u32 = 1 << 31;
 
 /// A counter of the datapath with fewer than 64 bits.
@@ -44,7 +44,7 @@ pub enum Wrapping {
 pub type HasWrapped = Box<dyn Fn(&Inspector) -> Result<bool, Error>>;
 
 impl Inspector {
-    /// Moves a counter to its end, for tests.
+    /// Sets a counter close to its maximum, for tests.
     ///
     /// # Errors
     /// A map cannot be read or written.
@@ -148,6 +148,7 @@ impl Inspector {
                         .any(|count| count < HALF))
                 })
             }
+
             // No backend has an even tag.
             Wrapping::OutlierClock => self.backdate(
                 ATTEMPTS,

@@ -13,7 +13,7 @@ use crate::inspect::Inspector;
 use crate::inspect::conntrack::ConnectionRow;
 use crate::inspect::sockets::RemovedBackend;
 use crate::kernel::mapped::MappedRows;
-use crate::maps::is_of;
+use crate::maps::is_row_of;
 
 impl Inspector {
     /// Deletes connections, and returns how many still existed. It needs no daemon.
@@ -37,6 +37,7 @@ impl Inspector {
         if gone.iter().all(|one| one.proto != PROTO_TCP) {
             return Ok(0);
         }
+
         let mut stale = Vec::new();
         self.visit_connections(|_, entry @ CtEntry { to, service, .. }, _| {
             let backend = RemovedBackend {
@@ -47,12 +48,14 @@ impl Inspector {
             };
             stale.extend((to.proto == PROTO_TCP && backend.is_in(gone)).then_some(*entry));
         })?;
+
         self.change(stale.into_iter(), |status| CtStatus {
             flags: status.flags | CtStatusFlags::ENDED,
             ..status
         })
     }
 
+    /// Changes the status of each connection that still exists. Returns how many did.
     fn change(
         &self,
         entries: impl Iterator<Item = CtEntry>,
@@ -60,9 +63,10 @@ impl Inspector {
     ) -> Result<usize, Error> {
         let rows = MappedRows::open(&self.pins, &CONNTRACK, true)?;
         let is_changed = |entry: &CtEntry| {
+            // The compare-and-swap fails if a program has reused the row meanwhile.
             let next = |bits| {
                 Some(CtStatus::from_bits(bits))
-                    .filter(|old| is_of(*old, entry))
+                    .filter(|old| is_row_of(*old, entry))
                     .map(|old| change(old).to_bits())
             };
             entry.row < rows.len()

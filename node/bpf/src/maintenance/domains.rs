@@ -86,9 +86,12 @@ impl DomainRecorder {
             .match_indices('.')
             .map(|(at, _)| format!("*{}", &name[at..]));
         let mut patterns = Vec::new();
+
         for pattern in [name.to_owned()].into_iter().chain(wildcards) {
             patterns.extend(self.domains.get(&Name::new(&pattern))?);
         }
+
+        // Most names are in no policy, and need no further lookup.
         let pod = if patterns.is_empty() {
             None
         } else {
@@ -97,6 +100,7 @@ impl DomainRecorder {
         let Some(Endpoint { ifindex, .. }) = pod else {
             return Ok(());
         };
+
         for &(address, ttl_s) in addresses {
             let key = ResolvedKey {
                 ifindex,
@@ -138,6 +142,7 @@ impl DomainRecorder {
         if self.by_pod.is_empty() {
             return Ok(());
         }
+
         let pods: HashSet<u32> = self
             .endpoints
             .dump()?
@@ -163,6 +168,7 @@ impl DomainRecorder {
         else {
             return Ok(());
         };
+
         let mut by_age = Vec::new();
         for &addr in by_pod.iter() {
             let value = self
@@ -174,6 +180,7 @@ impl DomainRecorder {
                 addr,
             ));
         }
+
         by_age.sort_unstable();
         for (_, addr) in by_age.into_iter().take(by_pod.len().div_ceil(8)) {
             self.resolved.delete(&ResolvedKey { ifindex, addr })?;
@@ -226,6 +233,7 @@ impl Inspector {
                 patterns: known.map(|(pattern, _)| pattern.to_owned()).collect(),
             })
         };
+
         let mut rows: Vec<ResolvedRow> = self.maps[RESOLVED]
             .dump()?
             .into_iter()

@@ -32,11 +32,14 @@ impl Inspector {
         gone: &HashSet<RemovedBackend>,
     ) -> Result<Vec<UdpSocketId>, Error> {
         let config = self.maps[CONFIG].get(&0)?.unwrap_or_default();
+
+        // A detached datapath translates nothing, and `pod_egress` moves the flows of endpoints.
         if config.flags.contains(ConfigFlags::DETACHED)
             || self.maps[POD_NETNS].get(&probe::netns_cookie()?)?.is_some()
         {
             return Ok(Vec::new());
         }
+
         let removed = gone
             .iter()
             .filter(|one| one.proto == PROTO_UDP)
@@ -44,7 +47,9 @@ impl Inspector {
         let parking = [config.node_v4, config.node_v6].map(|node| (node, PARKING_PORT));
         let dead: HashSet<(Ip, Be16)> = removed.chain(parking).collect();
         let mut stale = Vec::new();
+
         for (socket, peer) in connected_udp().context(|| "list UDP sockets".to_owned())? {
+            // A removed backend with port 0 stands for all its ports.
             if dead.contains(&peer)
                 || dead.contains(&(peer.0, Be16::new(0)))
                 || self.is_udp_frontend(peer)?
@@ -62,6 +67,7 @@ impl Inspector {
             proto: PROTO_UDP,
             scope: SCOPE_EXTERNAL,
         };
+
         let service = |addr| self.maps[SVC].get(&SvcKey { addr, ..key });
         let is_node = self.maps[NODE_ADDRS].get(&addr)? == Some(NODE_OWN);
         if service(addr)?.is_some() || (is_node && service(addr.any())?.is_some()) {
@@ -92,10 +98,12 @@ pub fn reconnect_udp_sockets(sockets: &[UdpSocketId]) -> Result<usize, Error> {
         if cookies.is_empty() {
             break;
         }
-        // A call from this thread would apply external IPs to the daemon's socket.
+
+        // External IPs do not apply to the daemon's sockets, but would to a call from this thread.
         if is_daemon(pid) {
             continue;
         }
+
         // The process may have ended.
         for fd in numbered_entries(&format!("/proc/{pid}/fd"))
             .into_iter()
@@ -109,14 +117,14 @@ pub fn reconnect_udp_sockets(sockets: &[UdpSocketId]) -> Result<usize, Error> {
             match reconnect(pid, fd, cookie) {
                 Ok(()) => reconnected += 1,
                 // Another process may still hold the socket.
-                Err(error) if is_closed(&error) => continue,
+                Err(error) if is_socket_gone(&error) => continue,
                 Err(error) => {
                     tracing::warn!(
                         pid,
                         fd,
                         %error,
                         "failed to reconnect a UDP socket; it keeps its peer"
-                    )
+                    );
                 }
             }
             cookies.remove(&inode);
@@ -159,7 +167,7 @@ fn reconnect(pid: i32, fd: RawFd, cookie: u64) -> io::Result<()> {
 }
 
 /// Whether the process has ended, or has closed or disconnected the socket.
-fn is_closed(error: &io::Error) -> bool {
+fn is_socket_gone(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),
         Some(libc::ESRCH | libc::EBADF | libc::ENOTSOCK | libc::ENOTCONN)

@@ -53,7 +53,7 @@ pub struct TrafficReading {
 /// An open connection.
 #[derive(Clone, Copy, Debug)]
 pub struct MeteredConnection {
-    /// What it is counted under.
+    /// The key under which it is counted.
     pub key: TrafficKey,
     /// IANA protocol number.
     pub proto: u8,
@@ -65,15 +65,17 @@ pub struct MeteredConnection {
     pub rtt_us: Option<u32>,
 }
 
-/// Arrays have the bytes sent and received.
+/// The bytes of one [`TrafficKey`]. Each array has the bytes sent and received.
 #[derive(Debug, Default)]
 struct Account {
     /// The entry of `TRAFFIC`, and when it last changed.
     ended: Option<([u64; 2], Instant)>,
     /// The sum of that entry and of the connections that have not ended.
     level: [u64; 2],
-    /// The part of `level` that was reported. It is higher while a connection's bytes move.
+    /// The part of `level` that was reported. It is higher while the bytes of a closed
+    /// connection are on their way to `TRAFFIC`.
     reported: [u64; 2],
+    /// Since when `level` has been below `reported`.
     behind_since: Option<Instant>,
 }
 
@@ -92,7 +94,8 @@ impl TrafficMeter {
         now: Instant,
     ) -> Result<TrafficReading, Error> {
         let table = &kernel.maps[TRAFFIC];
-        self.remove_idle(&table, now)?;
+        self.remove_idle(table, now)?;
+
         // A connection that ends after this is missing from one reading, but never there twice.
         let mut ended: HashMap<_, _> = table
             .dump()?
@@ -102,6 +105,7 @@ impl TrafficMeter {
         for key in ended.keys() {
             self.accounts.entry(*key).or_default();
         }
+
         for (key, account) in &mut self.accounts {
             let current = ended.remove(key);
             account.ended = current.map(|it| {
@@ -112,9 +116,11 @@ impl TrafficMeter {
             });
             account.level = current.unwrap_or_default();
         }
+
         let mut sockets = self.observe_sockets(kernel, pods)?;
         let mut open = self.observe_tracked(kernel, &mut sockets)?;
         for (mut socket, _) in sockets.into_values().filter(|(_, is_client)| *is_client) {
+            // All servers outside the cluster are counted under one key.
             if socket.key.service == 0
                 && !kernel
                     .maps
@@ -126,6 +132,8 @@ impl TrafficMeter {
             self.add(&socket);
             open.push(socket);
         }
+
+        // The first reading has the bytes from before this daemon started.
         let has_baseline = std::mem::replace(&mut self.has_baseline, true);
         let added = self
             .accounts
@@ -145,13 +153,15 @@ impl TrafficMeter {
         now: Instant,
     ) -> Result<(), Error> {
         for (key, account) in &mut self.accounts {
+            // The entry is read again, because a program may have added to it since the last
+            // reading.
             if let Some(([sent, received], changed)) = account.ended
                 && now.duration_since(changed) >= GRACE
                 && table.get(key)? == Some(TrafficBytes { sent, received })
             {
                 table.delete(key)?;
-                (account.ended, account.reported) =
-                    (None, minus(account.reported, [sent, received]));
+                account.ended = None;
+                account.reported = minus(account.reported, [sent, received]);
             }
         }
         Ok(())
@@ -174,6 +184,7 @@ impl TrafficMeter {
             );
             Ok::<_, Error>(())
         };
+
         for pod in pods {
             in_netns(pod, &mut observe).transpose()?;
         }
@@ -194,10 +205,13 @@ impl TrafficMeter {
             [(it.src, it.src_port), (it.dst, it.dst_port)]
                 .map(|(ip, port)| SocketAddr::new(ip.into(), port.get()))
         };
+
         kernel.visit_connections(|row, entry, _| {
             let proto = entry.to.proto;
             let original = ends(&row.original);
             let [client, server] = ends(&entry.to);
+
+            // A connection that is tracked and has a local socket must be counted only once.
             let has_socket = proto == PROTO_TCP && entry.kind == CtKind::SERVICE;
             let socket = has_socket.then(|| {
                 sockets
@@ -272,6 +286,7 @@ impl Inspector {
                 .flags
                 .intersects(RemoteFlags::PODS | RemoteFlags::NODE)
         });
+
         remote
             .map(|it| {
                 Ok((
@@ -313,6 +328,7 @@ fn observe_netns(
     let states = StateFlags::all().difference(
         StateFlags::SYN_SENT | StateFlags::SYN_RECV | StateFlags::TIME_WAIT | StateFlags::CLOSE,
     );
+
     let query = Query {
         proto: PROTO_TCP,
         states,
@@ -320,6 +336,7 @@ fn observe_netns(
         storage: Some(storage.as_fd()),
     };
     let mut servers = HashSet::new();
+
     // The kernel lists the listeners of a family first.
     let listed = query.visit(|socket| {
         let port = socket.local().port();
@@ -332,6 +349,7 @@ fn observe_netns(
             into.insert(found.ends, (found, is_client));
         }
     });
+
     listed
         .map(|()| servers)
         .context(|| "list sockets".to_owned())
@@ -346,6 +364,7 @@ fn decode_socket(socket: &Socket, netns: u64) -> Option<MeteredConnection> {
             None
         }
     })?;
+
     let counter = |at: usize| Some(u64::from_ne_bytes(*info.get(at..)?.first_chunk()?));
     let service = socket
         .storage::<SockOrigin>()

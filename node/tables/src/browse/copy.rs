@@ -38,6 +38,7 @@ impl MapCopies {
     pub fn of(maps: &dyn RawMaps) -> Result<Self, NotListed> {
         let mut copies = Self::default();
         for spec in &MAPS {
+            // The kernel cannot list ring buffers and socket storage.
             let Ok(fields) = maps.fields(spec.name) else {
                 continue;
             };
@@ -64,9 +65,11 @@ impl MapCopies {
             .0
             .get(map)
             .ok_or_else(|| NotListed::new(map, "not in the archive"))?;
+        // An archive is untrusted input, so its fields must be in order and must not overlap.
         let size = copy.fields.iter().map(Field::range).try_fold(0, |end, it| {
             (end <= it.start && !it.is_empty()).then_some(it.end)
         });
+
         let fits = |size: &usize| {
             size.saturating_mul(copy.entries.lines().count() + 1) <= DECODED_BYTES_MAX
         };

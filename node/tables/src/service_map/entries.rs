@@ -40,12 +40,14 @@ impl<M: ServiceMap> Entries<M> {
             .filter_map(RawEntry::decode::<M>)
             .collect();
         let mut by_service = HashMap::<u32, Vec<_>>::new();
+
         for (key, value) in &values {
             by_service
                 .entry(M::owner(key, value))
                 .or_default()
                 .push(*key);
         }
+
         Self {
             capacity: dump.capacity,
             values,
@@ -98,6 +100,7 @@ impl<M: ServiceMap> AnyEntries for Entries<M> {
                 plan.writes_udp_entries |= protocol == Protocol::Udp;
             }
         }
+
         for key in &stale {
             self.values.remove(key);
         }

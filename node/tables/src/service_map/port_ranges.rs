@@ -24,6 +24,7 @@ impl ServiceMap for PORT_RANGES {
                 port: Be16::new(frontend.port),
                 pad: [0; 2],
             };
+
             // A trie only matches prefixes, so a range is split into aligned blocks.
             for (first, free_bits) in range.blocks() {
                 let key = PortKey {
@@ -72,7 +73,7 @@ impl ServiceMap for PORT_RANGES {
 }
 
 impl ServiceEntry {
-    /// A row for [`crate::Plan::removed_backends`]. With a range, it has port 0, which stands for all.
+    /// A row for [`crate::Plan::removed_backends`]. With a range, its port is 0, for all ports.
     pub(crate) fn as_removed(&self, row: &Backend) -> Backend {
         let has_range = self
             .frontends

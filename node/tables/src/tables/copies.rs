@@ -39,19 +39,23 @@ impl Copies {
         settled: u64,
         ranges: &mut Ranges,
     ) -> Result<(), u32> {
-        // The quota does not count rows that a list no longer needs.
+        // A copy that is much too long is retired too, because quotas do not count its extra rows.
         while let Some(unfit) = self
             .0
             .pop_front_if(|spare| !(len..=len + len / 4).contains(&spare.range.len))
         {
             ranges.retire(unfit.range);
         }
+
+        // The oldest copy can be reused once a grace period has passed since it was retired.
         if self.0.front().is_some_and(|spare| spare.since <= settled) {
             return Ok(());
         }
+
         self.0
             .drain(self.0.len().min(SPARES_MAX - 1)..)
             .for_each(|spare| ranges.retire(spare.range));
+        // Headroom lets the list grow without a new range.
         let len = len + len / 8;
         self.0.push_front(Spare {
             range: ranges.allocate(len).ok_or(len)?,

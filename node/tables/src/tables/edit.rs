@@ -60,6 +60,7 @@ impl Tables {
         if edits.is_empty() {
             return self.plan_changes(changes);
         }
+
         let mut last: HashMap<_, _> = changes
             .iter()
             .map(|change| (change.name(), change))
@@ -67,26 +68,34 @@ impl Tables {
         let mut continued = Vec::new();
         let mut begun = Vec::new();
         for edit in edits {
-            if !matches!(last.get(&edit.next.name), Some(Change::Set(spec)) if Arc::ptr_eq(spec, &edit.next))
-            {
+            // A later change of the same service has superseded this edit.
+            let is_last = matches!(
+                last.get(&edit.next.name),
+                Some(Change::Set(spec)) if Arc::ptr_eq(spec, &edit.next)
+            );
+            if !is_last {
                 continue;
             }
+
             let name = edit.next.name.to_string();
             match self.prepare_edit(&name, edit, settled)? {
                 Some(table) => {
                     last.remove(&edit.next.name);
                     continued.push((name, edit, table));
                 }
+                // The list is written whole this time, and can be edited from then on.
                 None => begun.push((name, &edit.next)),
             }
         }
+
         let mut plan = self.plan_changes(&Vec::from_iter(last.into_values().cloned()))?;
-        begun
-            .into_iter()
-            .for_each(|(name, spec)| self.begin_edits(name, spec));
-        continued
-            .into_iter()
-            .for_each(|(name, edit, table)| self.edit(&name, edit, table, &mut plan));
+        for (name, spec) in begun {
+            self.begin_edits(name, spec);
+        }
+
+        for (name, edit, table) in continued {
+            self.edit(&name, edit, table, &mut plan);
+        }
         Ok(plan)
     }
 
@@ -107,6 +116,7 @@ impl Tables {
     }
 
     fn begin_edits(&mut self, name: String, spec: &Arc<ServiceSpec>) {
+        // A Maglev table depends on the whole list, so such a list is never edited.
         let Some(entry) = self
             .services
             .get_mut(&name)
@@ -114,6 +124,7 @@ impl Tables {
         else {
             return;
         };
+
         let rows = std::mem::take(&mut entry.rows).to_vec();
         let active = rows.partition_point(is_active);
         let positions = rows.iter().map(key).zip(0..).collect();
@@ -124,6 +135,7 @@ impl Tables {
             positions,
             ..List::default()
         };
+
         spec.active()
             .for_each(|backend| *list.weights.entry(backend.weight).or_default() += 1);
         self.lists.by_name.insert(name, list);
@@ -136,6 +148,7 @@ impl Tables {
         edit: &Edit,
         settled: u64,
     ) -> Result<Option<NextTable>, Full> {
+        // An edit only applies to the spec that it was computed from.
         let list = self
             .lists
             .by_name
@@ -144,6 +157,7 @@ impl Tables {
         let Some((table, list)) = list.and_then(|list| Some((list.plan_table(edit)?, list))) else {
             return Ok(None);
         };
+
         let ensure = |copies: &mut Copies,
                       len: u32,
                       ranges: &mut Ranges,
@@ -156,6 +170,7 @@ impl Tables {
                 needed: capacity - ranges.free_rows() + short,
             })
         };
+
         ensure(
             &mut list.copies,
             edit.next.backends.len() as u32,
@@ -163,6 +178,7 @@ impl Tables {
             BACKENDS.name,
             self.limits.rows,
         )?;
+
         if let Some(scale) = table.scale {
             let len = scale
                 .total(&table.weights)
@@ -189,17 +205,25 @@ impl Tables {
         self.lists.edits += 1;
         list.copies.push(entry.range, self.lists.edits);
         list.slots.copies.push(entry.maglev, self.lists.edits);
+
         if !table.is_edited {
             list.slots.clear();
         }
-        edit.removed
-            .iter()
-            .map(encode)
-            .for_each(|row| list.remove(&row));
-        edit.added.iter().map(encode).for_each(|row| list.add(row));
+        for backend in &edit.removed {
+            list.remove(&encode(backend));
+        }
+
+        for backend in &edit.added {
+            list.add(encode(backend));
+        }
+
+        // A list that has become much shorter returns its memory.
         list.rows.shrink_to(4 * list.rows.len());
         list.positions.shrink_to(4 * list.rows.len());
-        (list.spec, list.weights) = (Arc::downgrade(&edit.next), table.weights);
+        list.spec = Arc::downgrade(&edit.next);
+        list.weights = table.weights;
+
+        // A backend whose state or weight has changed is both removed and added.
         let gone = edit
             .removed
             .iter()
@@ -216,20 +240,24 @@ impl Tables {
                 Arc::<[Backend]>::from(&list.rows[at]),
             )
         }));
+
         entry.range = range;
         match table.scale {
             Some(_) if table.is_edited => {}
             Some(scale) => list.slots.fill(scale, &list.rows[..list.active]),
             None => list.slots.copies.retire(&mut self.maglevs),
         }
+
         (entry.maglev, entry.slots) = table
             .scale
             .map_or((Range::default(), 0), |_| list.slots.plan_copy(plan));
+        // With equal weights, programs do not use the table, even if it is kept.
         let (maglev, slots) = if list.weights.len() > 1 {
             (entry.maglev.base, entry.slots)
         } else {
             (0, 0)
         };
+
         let active = list.active as u32;
         let terminating = (list.rows.len() - list.active) as u32;
         for (key, frontend) in &mut entry.frontends {
@@ -272,17 +300,20 @@ impl List {
                     .map(|it| it.weight),
             )
         });
+
         let mut weights = self.weights.clone();
         let options = &edit.next.options;
         let len = edit.next.backends.len();
-        added
-            .iter()
-            .for_each(|weight| *weights.entry(*weight).or_default() += 1);
-        removed
-            .iter()
-            .for_each(|weight| *weights.entry(*weight).or_default() -= 1);
+        for weight in &added {
+            *weights.entry(*weight).or_default() += 1;
+        }
+
+        for weight in &removed {
+            *weights.entry(*weight).or_default() -= 1;
+        }
         weights.retain(|_, count| *count > 0);
-        // Equal weights need no table. It is kept if the next backend may well need it again.
+
+        // Equal weights need no table. It is kept if the next backend is likely to need it again.
         let is_kept =
             self.slots.scale.is_some() && (options.slow_start_s > 0 || options.prefer.is_some());
         if weights.is_empty() || (weights.len() == 1 && !is_kept) {
@@ -292,6 +323,8 @@ impl List {
                 is_edited: false,
             });
         }
+
+        // A slot has 16 bits for the index of its backend.
         let scale = Scale::choose(self.slots.scale, &weights, u16::try_from(len).ok()?.into());
         // Each removal also moves another backend, which may be the heaviest.
         let heaviest = self
@@ -316,6 +349,7 @@ impl List {
         let Some(mut hole) = self.positions.remove(&key(row)) else {
             return;
         };
+        // Active rows come first, so the last active one fills the hole, and leaves another.
         if hole < self.active {
             self.active -= 1;
             self.slots.remove(hole, self.active);
@@ -328,6 +362,7 @@ impl List {
     fn add(&mut self, row: Backend) {
         let mut hole = self.rows.len();
         self.rows.push(row);
+        // The first inactive row moves to the end to make room.
         if is_active(&row) {
             hole = self.fill(hole, self.active);
             self.slots.add(hole, row.weight);

@@ -45,14 +45,15 @@ impl Scale {
             .map(|(weight, count)| u64::from(*weight) * count)
             .sum();
         let unit = weights.keys().copied().fold(0, gcd).max(1);
-        let least = size - size / 4;
-        let most = size + size / 4;
+        let size_min = size - size / 4;
+        let size_max = size + size / 4;
+
         match former {
-            Some(Self::Exact(old)) if total / u64::from(gcd(old, unit)) <= most => {
+            Some(Self::Exact(old)) if total / u64::from(gcd(old, unit)) <= size_max => {
                 Self::Exact(gcd(old, unit))
             }
             Some(old @ Self::Rounded { slots, weight })
-                if (least..=most).contains(&(total * slots / weight)) =>
+                if (size_min..=size_max).contains(&(total * slots / weight)) =>
             {
                 old
             }
@@ -106,6 +107,8 @@ impl Slots {
             let last = self.owners.len();
             self.owners.push(owner as u16);
             self.added += 1;
+            // This is one step of a Fisher-Yates shuffle. A hash stands in for randomness, as this
+            // crate is pure.
             let at = BuildHasherDefault::<DefaultHasher>::default().hash_one(self.added) as usize
                 % (last + 1);
             self.put(last, self.owners[at]);

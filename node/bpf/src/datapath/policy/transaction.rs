@@ -1,4 +1,4 @@
-//! Changes `POLICY`, `BLOCKS` and `IDENTITIES` at one moment (ADR 320).
+//! Changes `POLICY`, `BLOCKS` and `IDENTITIES` atomically (ADR 320).
 //!
 //! Each changed entry is first written with its value before and after. One write of
 //! `POLICY_VERSION` then commits all of them. Entries to remove are deleted last.
@@ -23,6 +23,7 @@ impl Maps {
                 ..*key
             })
         };
+
         let wider_block = |key: &BlockPrefix| {
             Some(BlockPrefix {
                 bits: key.bits.checked_sub(1)?,
@@ -77,10 +78,12 @@ where
                 after,
             })
         };
+
         let written = written
             .iter()
             .map(|(key, after)| Ok((*key, change(key, *after)?)));
         self.put_all(&written.collect::<Result<Vec<_>, Error>>()?)?;
+
         // Prefixes sort by their length, so the wider entries are already staged.
         let mut removed = removed.to_vec();
         removed.sort_unstable();
@@ -93,22 +96,11 @@ where
     }
 
     fn roll_back(&self, version: u64) -> Result<(), Error> {
-        let staged = self
-            .dump()?
-            .into_iter()
-            .filter(|(_, value)| value.since > version);
-        self.put_all(
-            &staged
-                .map(|(key, value)| {
-                    (
-                        key,
-                        Versioned {
-                            after: value.before,
-                            ..value
-                        },
-                    )
-                })
-                .collect::<Vec<_>>(),
-        )
+        let mut staged = self.dump()?;
+        staged.retain(|(_, value)| value.since > version);
+        for (_, value) in &mut staged {
+            value.after = value.before;
+        }
+        self.put_all(&staged)
     }
 }

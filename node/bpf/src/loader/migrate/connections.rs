@@ -19,7 +19,7 @@ use crate::kernel::pin::Pins;
 use crate::kernel::sys;
 use crate::kernel::table::Table;
 use crate::loader::load::{Programs, run};
-use crate::maps::is_of;
+use crate::maps::is_row_of;
 
 /// The maps that the old programs use, by name.
 #[derive(Debug)]
@@ -93,6 +93,7 @@ impl FormerTable {
                 .try_for_each(|map| set_last_port(map, last))
                 .context(|| "write map CONFIG".to_owned())
         };
+
         let began = ticks(now_ns()).saturating_sub(1);
         let copy = |since| {
             let mut all = self
@@ -117,11 +118,15 @@ impl FormerTable {
             }
             Ok(())
         };
+
+        // The first pass copies most connections while new ones are still accepted. The second,
+        // with new ones stopped, copies only those that have had a packet since.
         copy(0)?;
         let switched = allow(0)
             .and_then(|()| sys::grace_period().context(|| "wait for a grace period".to_owned()))
             .and_then(|()| copy(began))
             .and_then(|()| attach());
+        // New connections are accepted again even if the switch has failed.
         allow(config.nat_port_max).and(switched)
     }
 
@@ -131,12 +136,13 @@ impl FormerTable {
         let rows = self.dump::<u32, CtRow>(CONNTRACK.name)?;
         let whole = |(_, entry): (_, CtEntry)| {
             let mut row = rows.get(entry.row as usize)?.1;
+
             // The new table may not see the SYN-ACK.
             if row.status.state == CtState::SYN_SENT {
                 row.status.state = CtState::UNACKNOWLEDGED;
             }
             let is_wanted = !entry.flags.contains(CtEntryFlags::REPLY)
-                && is_of(row.status, &entry)
+                && is_row_of(row.status, &entry)
                 && row.status.seen >= since;
             is_wanted.then_some(CtImport {
                 row: CtRow {
@@ -147,6 +153,7 @@ impl FormerTable {
                 entry,
             })
         };
+
         let mut all: Vec<_> = entries.into_iter().filter_map(whole).collect();
 
         // Either entry of a flow may have been evicted. The one for replies knows more.
@@ -160,6 +167,7 @@ impl FormerTable {
                 &mut [0; 256],
             )
         };
+
         for (key, flow) in self
             .dump::<Tuple, NatFlow>("NAT")?
             .iter()
@@ -173,6 +181,7 @@ impl FormerTable {
                 all.push(connection);
             }
         }
+
         let cached = self
             .dump::<u32, Bucket>("CT_CACHE")?
             .into_iter()
@@ -192,14 +201,16 @@ impl FormerTable {
     fn dump<K: Copy + Default, V: Copy + Default>(&self, name: &str) -> io::Result<Vec<(K, V)>> {
         fn decode<T: Copy + Default>(bytes: &[u8]) -> T {
             let mut value = T::default();
+
             // SAFETY: the length fits both, and all callers' types are made of integers.
             unsafe {
                 bytes
                     .as_ptr()
-                    .copy_to((&raw mut value).cast(), bytes.len().min(size_of::<T>()))
+                    .copy_to((&raw mut value).cast(), bytes.len().min(size_of::<T>()));
             };
             value
         }
+
         let Some(map) = self.0.get(name) else {
             return Ok(Vec::new());
         };
@@ -232,6 +243,7 @@ fn translated(key: &Tuple, flow: &NatFlow) -> CtImport {
         dst_port,
         ..own
     };
+
     let (original, to) = if key.zone == 0 {
         (own, other)
     } else {
@@ -243,6 +255,7 @@ fn translated(key: &Tuple, flow: &NatFlow) -> CtImport {
         (0, false) => (CtKind::MASQUERADE, CtEntryFlags::SNAT),
         (_, keeps_address) => (CtKind::SERVICE, CtEntryFlags::SNAT.when(!keeps_address)),
     };
+
     let state = match flow.tcp {
         [_, _, _, 1] => CtState::CLOSE,
         [_, 1, 1, _] => CtState::TIME_WAIT,
@@ -253,6 +266,7 @@ fn translated(key: &Tuple, flow: &NatFlow) -> CtImport {
         [1, ..] => CtState::UNACKNOWLEDGED,
         _ => CtState::CLOSE_WAIT,
     };
+
     let entry = CtEntry {
         to,
         kind,
@@ -261,6 +275,7 @@ fn translated(key: &Tuple, flow: &NatFlow) -> CtImport {
         ifindex: flow.ifindex,
         ..CtEntry::default()
     };
+
     CtImport {
         row: CtRow {
             cache: CtCache::of_backend(flow.backend),
@@ -280,6 +295,7 @@ fn untranslated((key, [seen_s, _, _, flags]): (Tuple, PolicyFlow)) -> Option<CtI
     } else {
         key
     };
+
     let state = if flags & REPLIED == 0 {
         CtState::UNACKNOWLEDGED
     } else {
@@ -306,6 +322,7 @@ fn allowed(original: Tuple, tcp_state: CtState, seen_ns: u64) -> CtRow {
         state,
         flags: CtStatusFlags::CHARGED.when(!is_closed(state)),
     };
+
     CtRow {
         status,
         original,

@@ -1,0 +1,199 @@
+//! Starts a datapath, or takes over that of an earlier daemon.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use parking_lot::{Mutex, RwLock};
+use skep_abi::{ABI_VERSION, CONFIG, CONNTRACK, Config, ConfigFlags, Ip, OVERLAY_VNI, WRITES};
+
+use crate::datapath::reported::Reports;
+use crate::datapath::{Datapath, PoisoningMutex};
+use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
+use crate::kernel::clsact::Clsact;
+use crate::kernel::interface::interface_index;
+use crate::kernel::mapped::MappedRows;
+use crate::kernel::pin::Pins;
+use crate::kernel::probe;
+use crate::loader::attach;
+use crate::loader::load::Programs;
+use crate::loader::migrate::{Migration, TableSet};
+use crate::loader::options::Options;
+use crate::loader::tracepoint::trace_drops;
+
+use crate::datapath::attach_points::AttachPoints;
+use crate::datapath::state::State;
+
+impl Datapath {
+    /// Starts the datapath, or takes over the running one. Call it in the node's network namespace.
+    /// If an earlier version has left maps of another layout, its programs keep using them until
+    /// services, prefixes and policies were synchronized once.
+    ///
+    /// # Errors
+    /// The host lacks a feature, which the error names, or another daemon serves the node.
+    pub fn open(options: &Options) -> Result<Self, Error> {
+        Self::start(options, |pins| {
+            Programs::load(pins, &options.sizes, options.foreign_pods)
+        })
+    }
+
+    pub(crate) fn start(
+        options: &Options,
+        load: impl FnOnce(&Pins) -> Result<Programs, Error>,
+    ) -> Result<Self, Error> {
+        probe::probe_host(&options.cgroup)?;
+        let mut pins = Pins::new(&options.pin_dir);
+        if options.prefers_clsact || !probe::has_tcx() {
+            let clsact = Clsact::open().context(|| "open a netlink socket".to_owned())?;
+            pins.clsact = Some(Arc::new(clsact));
+        }
+
+        let lock = pins.ensure()?;
+
+        // A service proxy never writes prefixes or policies, so a migration must not wait for them.
+        let awaited: &[TableSet] = if options.foreign_pods {
+            &[TableSet::Services]
+        } else {
+            &[TableSet::Services, TableSet::Remotes, TableSet::Policy]
+        };
+        let migration = Migration::begin(&pins, &options.sizes, awaited)?;
+        let programs = load(&pins)?;
+
+        // An earlier daemon may have been killed during a write.
+        MappedRows::open(&pins, &WRITES, true)?.store(0, &[0_u64]);
+        let inspector = Inspector::open(&options.pin_dir)?;
+
+        let overlay = options.overlay.as_deref().map(interface_index);
+        let attach_points = AttachPoints {
+            cgroup: options.cgroup.clone(),
+            overlay: overlay.transpose()?,
+            wireguard: attach::wireguard_interfaces(),
+            xdp: options.xdp,
+            // A datapath that has programs attached keeps them.
+            is_detached: (options.starts_detached && pins.links()?.is_empty()).into(),
+        };
+
+        let config = write_config(&inspector, options, &attach_points)?;
+        let tracer = trace_drops(&pins, &programs)?;
+        let state = State {
+            migration,
+            tracer,
+            ..State::restore(&pins, &inspector, Arc::new(programs), config)?
+        };
+
+        // During a migration, the earlier programs stay until the new maps are filled.
+        if state.migration.is_none() {
+            attach_points.attach(&pins, &state.programs)?;
+        }
+
+        Ok(Self {
+            pins,
+            attach_points,
+            sizes: options.sizes,
+            inspector: RwLock::new(Arc::new(inspector)),
+            state: PoisoningMutex::new(state),
+            policy_writer: Mutex::default(),
+            reports: Reports::default(),
+            has_debug_reader: Arc::default(),
+            _lock: lock,
+        })
+    }
+
+    /// Marks a set of tables as complete. After the last, all programs are replaced and use the new
+    /// maps.
+    pub(crate) fn complete(&self, tables: TableSet) -> Result<(), Error> {
+        let mut state = self.state();
+        let is_filled = state
+            .migration
+            .as_mut()
+            .is_some_and(|migration| migration.fill(tables));
+        let Some(migration) = state.migration.as_ref().filter(|_| is_filled) else {
+            return Ok(());
+        };
+
+        migration.switch(&self.pins, &state.programs, || {
+            // From now on, a new daemon adopts the new maps.
+            self.pins.forget_former()?;
+            self.attach_points
+                .attach_interfaces(&self.pins, &state.programs)?;
+            self.attach_points.attach_uplinks(&self.pins, &state)
+        })?;
+
+        // The new socket programs may leave more flows to the packet programs, which refuse new
+        // ones during the switch.
+        self.attach_points
+            .attach_sockets(&self.pins, &state.programs)?;
+        attach::forget_others(&self.pins, &state.programs)?;
+
+        // Programs have written to the old maps until they were replaced.
+        migration.copy_former(&self.pins)?;
+        state.migration = None;
+        tracing::info!(abi = ABI_VERSION, "replaced programs; new maps are in use");
+        Ok(())
+    }
+}
+
+fn write_config(
+    inspector: &Inspector,
+    options: &Options,
+    attach_points: &AttachPoints,
+) -> Result<Config, Error> {
+    let node_ports = &options.node_ports;
+    let nat_ports = &options.nat_ports;
+    let first = |addresses: &[IpAddr], v4: bool| {
+        addresses
+            .iter()
+            .find(|one| one.is_ipv4() == v4)
+            .map_or(Ip::NONE, |&one| one.into())
+    };
+
+    let current = inspector.maps[CONFIG].get(&0)?.unwrap_or_default();
+    // Control loops set these flags. They stay in effect until those loops have run again.
+    let kept = ConfigFlags::CUSTOM_ROUTING
+        | ConfigFlags::DEBUG
+        | ConfigFlags::EGRESS
+        | ConfigFlags::NODE_POLICY
+        | (ConfigFlags::DRAINING | ConfigFlags::JOINING).when(options.starts_detached);
+    let flags = (current.flags & kept)
+        | ConfigFlags::ENCRYPTED.when(options.requires_encryption)
+        | ConfigFlags::MIXED_ROUTING.when(options.has_mixed_routing)
+        | ConfigFlags::DETACHED.when(attach_points.is_detached.load(Relaxed))
+        | (ConfigFlags::FOREIGN | ConfigFlags::INHERITS).when(options.foreign_pods)
+        | ConfigFlags::METERED.when(options.traffic_accounting)
+        | ConfigFlags::MASQUERADE.when(options.masquerade);
+    let config = Config {
+        netns_cookie: probe::netns_cookie()?,
+        flags,
+        abi: ABI_VERSION,
+        node_port_min: *node_ports.start(),
+        node_port_max: *node_ports.end(),
+        nat_port_min: *nat_ports.start(),
+        nat_port_max: *nat_ports.end(),
+        overlay: attach_points.overlay.unwrap_or(0),
+        vni: OVERLAY_VNI,
+        // 0 means the default port.
+        tunnel_port: if options.tunnel_port == skep_abi::TUNNEL_PORT {
+            0
+        } else {
+            options.tunnel_port
+        },
+        node_v4: first(&options.addresses, true),
+        node_v6: first(&options.addresses, false),
+        secondary_interfaces: current.secondary_interfaces,
+        pod_cidrs: current.pod_cidrs,
+        route_mtu_min: current.route_mtu_min,
+        ct_rows: MappedRows::open(&inspector.pins, &CONNTRACK, false)?.len(),
+        ct_timeouts: options.timeouts.0,
+        // Another CNI's pods are no endpoints, so all sockets are translated.
+        pods_cgroup: if options.foreign_pods {
+            0
+        } else {
+            probe::cgroup_id(&options.pods_cgroup)?
+        },
+        ephemeral_ports: probe::ephemeral_ports()?,
+    };
+
+    inspector.maps[CONFIG].put(&0, &config)?;
+    Ok(config)
+}
