@@ -1,4 +1,5 @@
-//! Names of ids. The daemon writes them for `skep net`; programs do not read them.
+//! Names of ids. The daemon writes them for `skep net` and for the next daemon. Programs do not
+//! read them.
 
 use crate::map::maps;
 use crate::plain::layout;
@@ -24,6 +25,10 @@ pub const NAME_NODE: u32 = 4;
 /// Kind of [`NameKey::kind`]: an id of the policy tables, as `pods …`, `namespace …`, `block …` or
 /// `policy …`.
 pub const NAME_POLICY: u32 = 3;
+
+/// Kind of [`NameKey::kind`]: the last id that was allocated, in decimal. [`NameKey::id`] is the
+/// kind of those ids, [`NAME_SERVICE`] or [`NAME_POLICY`] (ADR 366).
+pub const NAME_LAST_ID: u32 = 5;
 
 /// Maximum name length in bytes. Longer names are truncated.
 pub const NAME_LEN_MAX: usize = 254;

@@ -15,7 +15,7 @@ maps! {
 
     /// When each service that scales to zero was last used, in nanoseconds of the monotonic clock.
     LAST_USED: Array<u32, u64> by Programs {
-        // Services whose ids differ by this number keep each other awake.
+        // Ids that differ by this number share a row, which the daemon avoids (ADR 366).
         entries: 1 << 17,
         flags: F_MMAPABLE,
         value_name: "time_ns",

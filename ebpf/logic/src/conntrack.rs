@@ -100,8 +100,8 @@ const fn is_near(number: u16, known: u16, ahead: u16) -> bool {
     known == 0 || number.wrapping_sub(known).wrapping_add(RST_DISTANCE) <= ahead + RST_DISTANCE
 }
 
-/// Records a packet in [`skep_abi::CtTransport::acks`], and returns the other end's number. `None` for an
-/// ACK from a client that has not seen the SYN-ACK, which must not complete the handshake.
+/// Records a packet in [`skep_abi::CtTransport::acks`], and returns the other end's number. `None`
+/// for an ACK from a client that has not seen the SYN-ACK, which must not complete the handshake.
 #[inline(always)]
 pub fn note_ack(
     [client, server]: &mut [u16; 2],

@@ -6,6 +6,8 @@ use std::fmt;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use sha2::{Digest as _, Sha256};
 
+use crate::id_sequence::IdSequence;
+
 /// Labels of an object.
 pub(crate) type Labels = BTreeMap<String, String>;
 
@@ -103,33 +105,30 @@ pub(crate) fn proto_number(name: Option<&str>) -> Option<u8> {
     }
 }
 
-/// IDs of identities, namespaces, address blocks and policies, by their texts. A daemon reuses an
-/// ID only after four billion others, so stale map entries match nothing new.
+/// The ids of identities, namespaces, address blocks, domain names and policies, by their texts.
 #[derive(Debug)]
 pub(crate) struct Ids {
+    pub(crate) sequence: IdSequence,
     by_text: HashMap<String, u32>,
-    /// Ids of an earlier daemon, which are reused for the same texts.
+    /// Ids in the kernel's tables that this daemon has not needed yet. They keep their texts.
     former: HashMap<String, u32>,
-    /// All ids of the earlier daemon. No other text gets one, because they may be just ahead.
-    inherited: HashSet<u32>,
-    /// The values of `by_text`.
+    /// The values of `by_text` and of `former`, which the sequence skips after it has wrapped.
     used: HashSet<u32>,
-    last: u32,
 }
 
 impl Ids {
+    /// `former` has the ids in the kernel's tables. The sequence starts after the highest one.
     pub(crate) fn new(former: impl IntoIterator<Item = (u32, String)>) -> Self {
-        let (inherited, former): (HashSet<_>, _) = former
+        let (used, former): (HashSet<_>, _) = former
             .into_iter()
             .map(|(id, text)| (id, (text, id)))
             .unzip();
-        let last = inherited.iter().copied().max().unwrap_or(0);
+        let highest = used.iter().copied().max().unwrap_or(0);
         Self {
+            sequence: IdSequence::after(highest),
             by_text: HashMap::new(),
             former,
-            inherited,
-            used: HashSet::new(),
-            last,
+            used,
         }
     }
 
@@ -138,7 +137,10 @@ impl Ids {
         if let Some(&id) = self.by_text.get(text) {
             return id;
         }
-        let id = self.former.remove(text).unwrap_or_else(|| self.next_free());
+        let id = self.former.remove(text).unwrap_or_else(|| {
+            self.sequence
+                .allocate(|id| id >= ID_MIN && !self.used.contains(&id))
+        });
         self.used.insert(id);
         self.by_text.insert(text.to_owned(), id);
         id
@@ -147,15 +149,6 @@ impl Ids {
     pub(crate) fn release(&mut self, text: &str) {
         if let Some(id) = self.by_text.remove(text) {
             self.used.remove(&id);
-        }
-    }
-
-    fn next_free(&mut self) -> u32 {
-        loop {
-            self.last = self.last.wrapping_add(1).max(ID_MIN);
-            if !self.used.contains(&self.last) && !self.inherited.contains(&self.last) {
-                return self.last;
-            }
         }
     }
 }
@@ -200,7 +193,7 @@ mod tests {
             [u32::MAX, 17, 19]
         );
         ids.release("c");
-        ids.last = u32::MAX - 2;
+        ids.sequence = IdSequence::after(u32::MAX - 2);
         assert_eq!(ids.allocate("d"), 19);
         assert_eq!(Ids::new([(u32::MAX, String::new())]).allocate("a"), ID_MIN);
     }

@@ -29,6 +29,7 @@ mod claims;
 mod edit;
 mod encryption;
 mod host_port;
+mod id_sequence;
 mod identity;
 mod maglev;
 mod mode;
@@ -62,6 +63,7 @@ pub use encryption::{
     WIREGUARD_ROTATE, WireGuardPeer, WireGuardSpec, plan_wireguard, wireguard_ports,
 };
 pub use host_port::{HostPort, HostPorts};
+pub use id_sequence::IdSequence;
 pub use identity::{ANY_POD, ANYONE, NODE};
 pub use maglev::{maglev_size, maglev_table, round_robin_size};
 pub use mode::UnknownMode;

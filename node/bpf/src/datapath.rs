@@ -7,6 +7,7 @@ pub(crate) mod balance;
 pub(crate) mod debug;
 pub(crate) mod endpoint;
 mod growth;
+pub(crate) mod ids;
 mod open;
 pub(crate) mod policy;
 pub(crate) mod pool;

@@ -10,6 +10,7 @@ pub(crate) mod entries;
 pub(crate) mod events;
 pub(crate) mod history;
 pub(crate) mod hook;
+pub(crate) mod ids;
 pub(crate) mod kernel_drops;
 mod neighbors;
 pub(crate) mod policy;

@@ -1,4 +1,5 @@
-//! Removes expired connections, and reports a full connection table.
+//! Removes expired connections and the counters of deleted Services, and reports
+//! a full connection table.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,6 +10,8 @@ use skep_informer::{EventType, Recorder};
 use tokio_util::sync::CancellationToken;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// Listing the counters of all Services costs more, and few are left over.
+const COUNTERS_SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 /// Minimum interval between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_mins(1);
 const ADVICE: &str = "New connections were refused, because the connection table or their sender's share of it is full. \
@@ -24,16 +27,23 @@ pub(crate) async fn run(
     // Refusals from before this daemon's start are not reported.
     let mut reported = refusals(&datapath).unwrap_or(0);
     let mut reported_at = None::<Instant>;
+    let mut counters_swept_at = Instant::now();
     while stop
         .run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL))
         .await
         .is_some()
     {
         let datapath = Arc::clone(&datapath);
+        let sweeps_counters = counters_swept_at.elapsed() >= COUNTERS_SWEEP_INTERVAL;
+        if sweeps_counters {
+            counters_swept_at = Instant::now();
+        }
         let sweep = move || {
-            datapath
-                .sweep_connections(None)
-                .and_then(|()| refusals(&datapath))
+            datapath.sweep_connections(None)?;
+            if sweeps_counters {
+                datapath.sweep_deleted_services()?;
+            }
+            refusals(&datapath)
         };
         match tokio::task::spawn_blocking(sweep).await {
             Ok(Ok(refused))

@@ -63,8 +63,8 @@ pub(crate) fn ensure_wait_device(datapath: &Datapath) {
 struct Scans {
     /// When open connections may be listed again.
     next: Option<Instant>,
-    /// The hash of each UDP port's backends, and when it was first seen. Ids are reused, so there
-    /// are at most as many entries as there have been service ports at one time.
+    /// The hash of each UDP port's backends, and when it was first seen. Each scan removes the
+    /// ports that were deleted.
     backends: HashMap<u32, (u64, Instant)>,
 }
 
@@ -147,6 +147,9 @@ pub(crate) fn observe_activity(
             .filter(|(_, spec)| spec.protocol == Protocol::Udp)
             .peekable();
         if udp.peek().is_some() {
+            scans
+                .backends
+                .retain(|id, _| !matches!(kernel.service_name(*id), Ok(None)));
             let deliveries = kernel.deliveries()?;
             for (id, spec) in udp.take_while(|_| began.elapsed() < DELIVERIES_TIMEOUT) {
                 let has_socket = used.open.contains(id) || used.diverted.contains(id);

@@ -33,6 +33,7 @@ mod range;
 mod raw;
 mod remote;
 mod restore;
+mod service_ids;
 mod service_map;
 mod show;
 mod tables;

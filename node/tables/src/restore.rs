@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use skep_abi::{Backend, BackendFlags, MaglevRow, Svc, SvcFlags, SvcKey};
+use skep_netmodel::IdSequence;
 
 use crate::balancing::{decode_algorithm, has_shares, table_of};
 use crate::raw::MapDump;
 use crate::service_map::restore_service_maps;
-use crate::tables::{Ids, ServiceEntry};
+use crate::tables::ServiceEntry;
 use crate::{Limits, Range, Tables};
 
 /// Content of the service tables.
@@ -80,7 +81,8 @@ impl Dump {
 impl Tables {
     /// Restores the state from the kernel's tables. Services without a name get one that no Service
     /// can have, so that the next complete view removes them. Backends that belong to another
-    /// service are written again by the next plan.
+    /// service are written again by the next plan. New ids follow the highest one, unless
+    /// [`Tables::resume_ids`] is called.
     pub fn restore(limits: Limits, dump: &Dump) -> Self {
         let mut tables = Self::new(limits);
         let mut names: BTreeMap<u32, String> = BTreeMap::new();
@@ -120,11 +122,10 @@ impl Tables {
             let entry = tables.adopt(id, frontends, dump, &mut reserved);
             let name = names.remove(&id).unwrap_or_else(|| unnamed(id));
             tables.services.insert(name, entry);
+            tables.ids.adopt(id);
         }
-
-        let last = by_id.last_key_value().map_or(0, |(&id, _)| id);
-        let free = (1..=last).filter(|id| !by_id.contains_key(id)).collect();
-        tables.ids = Ids { free, next: last };
+        let highest = by_id.last_key_value().map_or(0, |(&id, _)| id);
+        tables.resume_ids(IdSequence::after(highest));
         tables
     }
 

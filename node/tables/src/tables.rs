@@ -4,17 +4,18 @@ mod copies;
 mod edit;
 mod slots;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use skep_abi::{
     BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
     SCOPE_EXTERNAL, SCOPE_INTERNAL, SVC, Svc, SvcFlags, SvcKey,
 };
-use skep_netmodel::{Change, FrontendAddress, Protocol, Scope, ServiceSpec};
+use skep_netmodel::{Change, FrontendAddress, IdSequence, Protocol, Scope, ServiceSpec};
 
 use crate::addresses::{Addresses, wildcard};
 use crate::balancing::{algorithm_flag, backend_flags, phase_flags, table_of};
+use crate::service_ids::ServiceIds;
 use crate::service_map::{AnyEntries, SERVICE_MAPS, restore_service_maps};
 use crate::{Full, Plan, Range, Ranges};
 
@@ -43,7 +44,7 @@ pub struct Tables {
     pub(crate) ranges: Ranges,
     /// Ranges of the Maglev tables.
     pub(crate) maglevs: Ranges,
-    pub(crate) ids: Ids,
+    pub(crate) ids: ServiceIds,
     lists: edit::Lists,
     also_full: Vec<Full>,
 }
@@ -63,14 +64,6 @@ pub(crate) struct ServiceEntry {
     pub(crate) rows: Arc<[Backend]>,
     /// Sorted by key. Most services have one, for which a tree would allocate room for eleven.
     pub(crate) frontends: Box<[(SvcKey, Svc)]>,
-}
-
-/// Service ids. They start at 1 and are reused, because the rows of an old id are gone after a
-/// grace period.
-#[derive(Debug, Default)]
-pub(crate) struct Ids {
-    pub(crate) free: BTreeSet<u32>,
-    pub(crate) next: u32,
 }
 
 /// A service with its ranges, before it is planned.
@@ -106,7 +99,7 @@ impl Tables {
             ranges: Ranges::new(limits.rows),
             maglevs: Ranges::new(limits.maglev),
             lists: edit::Lists::default(),
-            ids: Ids::default(),
+            ids: ServiceIds::default(),
         }
     }
 
@@ -166,9 +159,19 @@ impl Tables {
         std::mem::take(&mut self.also_full)
     }
 
-    /// The highest service id so far, also of a plan that failed.
-    pub fn last_id(&self) -> u32 {
-        self.ids.next
+    /// Makes new ids continue the sequence of an earlier daemon.
+    pub fn resume_ids(&mut self, sequence: IdSequence) {
+        self.ids.sequence = sequence;
+    }
+
+    /// Whether a service port has this id.
+    pub fn has_id(&self, id: u32) -> bool {
+        self.ids.contains(id)
+    }
+
+    /// The most service ports so far, also in a plan that failed.
+    pub fn peak_services(&self) -> u32 {
+        self.ids.peak()
     }
 
     /// Number of retired rows.
@@ -232,8 +235,9 @@ impl Tables {
 
         self.addresses.plan_changes(&mut plan);
 
-        // The ids are freed last, because they tell the owners of addresses apart.
-        self.ids.free.extend(&plan.removed_names);
+        for id in &plan.removed_names {
+            self.ids.release(*id);
+        }
         Ok(plan)
     }
 
@@ -242,6 +246,7 @@ impl Tables {
         &mut self,
         specs: impl IntoIterator<Item = (String, &'a ServiceSpec)>,
     ) -> Result<Vec<Allocated<'a>>, Full> {
+        let sequence = self.ids.sequence;
         let mut wanted = Vec::new();
         let mut shortage = Shortage::default();
         for (name, spec) in specs {
@@ -295,9 +300,11 @@ impl Tables {
                     self.ranges.release(want.range);
                     self.maglevs.release(want.maglev);
                     if !self.services.contains_key(&want.name) {
-                        self.ids.free.insert(want.id);
+                        self.ids.release(want.id);
                     }
                 }
+                // The kernel has seen none of the new ids, and retries must not use up the range.
+                self.ids.sequence = sequence;
                 Err(full)
             }
         }
@@ -441,15 +448,6 @@ impl Tables {
             self.ranges.retire(range);
             plan.retired.extend((range.len > 0).then_some(range));
         }
-    }
-}
-
-impl Ids {
-    fn allocate(&mut self) -> u32 {
-        self.free.pop_first().unwrap_or_else(|| {
-            self.next += 1;
-            self.next
-        })
     }
 }
 

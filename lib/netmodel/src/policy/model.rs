@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 use self::admit::{Charge, Quotas};
+use crate::id_sequence::IdSequence;
 use crate::identity::{Identity, Ids, Labels, NODE, shorten};
 use crate::policy::failsafe::Failsafe;
 use crate::policy::group::{Group, GroupKey};
@@ -165,6 +166,13 @@ impl PolicyModel {
             complete: false,
             is_in_batch: false,
         }
+    }
+
+    /// The same empty model, whose new ids continue the sequence of an earlier daemon.
+    #[must_use]
+    pub fn with_id_sequence(mut self, sequence: IdSequence) -> Self {
+        self.ids.sequence = sequence;
+        self
     }
 
     /// The same empty model, in which no NodeNetworkPolicy closes these ports.

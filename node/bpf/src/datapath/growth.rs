@@ -42,7 +42,7 @@ impl Datapath {
 
         // The planner does not check `NAMES`, which would otherwise need a reload of its own.
         let capacity = self.inspect().maps[NAMES].capacity()?;
-        let needed = state.tables.last_id();
+        let needed = state.tables.peak_services();
         let names = (needed >= capacity && full.map != NAMES.name).then_some(Full {
             map: NAMES.name,
             capacity,

@@ -8,7 +8,7 @@ use parking_lot::{Mutex, RwLock};
 use skep_abi::{ABI_VERSION, CONFIG, CONNTRACK, Config, ConfigFlags, Ip, OVERLAY_VNI, WRITES};
 
 use crate::datapath::reported::Reports;
-use crate::datapath::{Datapath, PoisoningMutex};
+use crate::datapath::{Datapath, PoisoningMutex, ids};
 use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
 use crate::kernel::clsact::Clsact;
@@ -63,6 +63,10 @@ impl Datapath {
         // An earlier daemon may have been killed during a write.
         MappedRows::open(&pins, &WRITES, true)?.store(0, &[0_u64]);
         let inspector = Inspector::open(&options.pin_dir)?;
+        // Every daemon writes its version, so these maps have not been used yet.
+        if migration.is_none() && inspector.config()?.abi == 0 {
+            ids::start_sequences(&inspector)?;
+        }
 
         let overlay = options.overlay.as_deref().map(interface_index);
         let attach_points = AttachPoints {

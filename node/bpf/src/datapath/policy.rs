@@ -13,6 +13,7 @@ use skep_abi::{
 use skep_netmodel::{PolicyDelta, PolicyState};
 use skep_tables::{PolicyDump, PolicyPlan, fits};
 
+use crate::datapath::ids::record_ids;
 use crate::datapath::{Applied, Datapath, State};
 use crate::error::Error;
 use crate::loader::migrate::TableSet;
@@ -74,6 +75,7 @@ impl Datapath {
     fn write_policy(&self, plan: &PolicyPlan, state: &PolicyState) -> Result<bool, Error> {
         let is_unsettled = self.with_growth(|locked, inspector| {
             check_fit(&inspector.maps, state)?;
+            record_ids(inspector, NAME_POLICY, &plan.names, &plan.removed_names)?;
             before_commit(locked, &inspector.maps, plan)
         })?;
 

@@ -14,7 +14,7 @@ use crate::kernel::sys;
 use crate::loader::migrate::TableSet;
 
 use crate::datapath::state::State;
-use crate::datapath::{Applied, Datapath};
+use crate::datapath::{Applied, Datapath, ids};
 
 impl Datapath {
     /// Applies changes of services.
@@ -119,16 +119,12 @@ fn write(state: &mut State, inspector: &Inspector, plan: &Plan) -> Result<(), Er
         id,
     };
 
+    ids::record_ids(inspector, NAME_SERVICE, &plan.names, &plan.removed_names)?;
     // In batches, because each name is padded to 256 bytes.
     for names in plan.names.chunks(1_024) {
         maps[NAMES].put_all(&Vec::from_iter(
             names.iter().map(|(id, name)| (key(*id), Name::new(name))),
         ))?;
-    }
-
-    // The id may have belonged to another service, whose stats must not carry over.
-    for (id, _) in &plan.names {
-        maps[SVC_STATS].delete(id)?;
     }
 
     for (base, list) in &plan.rows {

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use skep_abi::{BACKENDS, Backend, Config, ENDPOINTS, EndpointFlags, MAGLEV, MaglevRow, SVC};
+use skep_abi::{
+    BACKENDS, Backend, Config, ENDPOINTS, EndpointFlags, MAGLEV, MaglevRow, NAME_SERVICE, SVC,
+};
 use skep_netmodel::RemoteSpec;
 use skep_tables::{Limits, Tables};
 
@@ -71,7 +73,8 @@ impl State {
         let enforced = endpoints
             .map(|(address, endpoint)| (address.into(), endpoint.flags & EndpointFlags::POLICY))
             .collect();
-        let tables = Tables::restore(limits, &inspector.dump()?);
+        let mut tables = Tables::restore(limits, &inspector.dump()?);
+        tables.resume_ids(inspector.id_sequence(NAME_SERVICE)?);
 
         Ok(Self {
             programs,

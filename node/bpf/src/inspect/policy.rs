@@ -8,7 +8,7 @@ use skep_abi::{
     ENDPOINTS, EndpointFlags, IDENTITIES, Ip, Metric, NAME_POLICY, NAMES, NODE_ADDRS, NODE_OWN,
     NameKey, PEER_ANY_POD, PEER_ANYONE, PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY, POLICY_AUDIT,
     POLICY_BITS, POLICY_EGRESS, POLICY_HITS, POLICY_INGRESS, PolicyKey, PolicyPrefix, PolicyRow,
-    PolicyRule, RESOLVED, RemoteFlags, SUBJECT_NODE,
+    PolicyRule, RemoteFlags, SUBJECT_NODE,
 };
 use skep_netmodel::{PolicyState, ServiceSpec};
 use skep_tables::{
@@ -26,19 +26,7 @@ impl Inspector {
     /// # Errors
     /// The map cannot be read.
     pub fn policy_ids(&self) -> Result<Vec<(u32, String)>, Error> {
-        let names = self.names(NAME_POLICY)?;
-        // `RESOLVED` outlives the patterns, whose ids must not come to mean something else.
-        let used: BTreeSet<u32> = self.maps[RESOLVED]
-            .dump()?
-            .into_iter()
-            .flat_map(|(_, value)| value.patterns)
-            .collect();
-        let retired: Vec<_> = used
-            .into_iter()
-            .filter(|id| *id != 0 && !names.contains_key(id))
-            .map(|id| (id, String::new()))
-            .collect();
-        Ok(names.into_iter().chain(retired).collect())
+        Ok(self.names(NAME_POLICY)?.into_iter().collect())
     }
 
     /// The rules in the rows of `POLICY`.

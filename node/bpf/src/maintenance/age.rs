@@ -5,13 +5,14 @@ use std::os::fd::AsFd as _;
 use std::sync::atomic::Ordering::SeqCst;
 
 use skep_abi::{
-    ATTEMPTS, Attempt, CONNTRACK, CtState, CtStatus, Map, NAME_POLICY, NAMES, Name, NameKey,
-    POLICY_STATE, PolicyEpoch, RECENT_GAP_ROW, RECENT_PER_MINUTE_MAX, RECENT_RATES, ROUND_ROBIN,
-    SVC_STATS, WRITES,
+    ATTEMPTS, Attempt, CONNTRACK, CtState, CtStatus, Map, NAME_POLICY, NAMES, Name, POLICY_STATE,
+    PolicyEpoch, RECENT_GAP_ROW, RECENT_PER_MINUTE_MAX, RECENT_RATES, ROUND_ROBIN, SVC_STATS,
+    WRITES,
 };
 
 use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
+use crate::inspect::ids::last_id_key;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::sys;
 use crate::kernel::table::Table;
@@ -52,13 +53,8 @@ impl Inspector {
         let maps = &self.maps;
         Ok(match counter {
             Wrapping::PolicyIds => {
-                maps[NAMES].put(
-                    &NameKey {
-                        kind: NAME_POLICY,
-                        id: u32::MAX - 4,
-                    },
-                    &Name::new("aged"),
-                )?;
+                let last = Name::new(&(u32::MAX - 4).to_string());
+                maps[NAMES].put(&last_id_key(NAME_POLICY), &last)?;
                 let before = self.names(NAME_POLICY)?;
                 Box::new(move |now| {
                     let new = now

@@ -70,11 +70,8 @@ impl PolicyTables {
         server: Option<Pod>,
         failsafe: Failsafe,
     ) -> Result<Self> {
-        let former = datapath
-            .inspect()
-            .policy_ids()
-            .context("read the policy tables")?;
-        let state = State::new(former, server.map(Arc::new), failsafe, BTreeMap::new());
+        let model = empty_model(&datapath).context("read the policy tables")?;
+        let state = State::new(model, server.map(Arc::new), failsafe, BTreeMap::new());
         let turns = FairPool::new(PoolLimits {
             permits: 1,
             tenant_permits: 1,
@@ -206,20 +203,26 @@ impl PolicyTables {
 
     fn state(&self) -> MutexGuard<'_, State> {
         State::lock(&self.state, || {
-            self.datapath.inspect().policy_ids().unwrap_or_default()
+            empty_model(&self.datapath).unwrap_or_else(|_| PolicyModel::new([]))
         })
     }
 }
 
+/// A model that keeps the ids in the kernel's tables, and continues their sequence.
+fn empty_model(datapath: &Datapath) -> Result<PolicyModel> {
+    let kernel = datapath.inspect();
+    Ok(PolicyModel::new(kernel.policy_ids()?).with_id_sequence(kernel.policy_id_sequence()?))
+}
+
 impl State {
-    /// `former` has the ids in the kernel's tables.
+    /// `model` is empty.
     fn new(
-        former: Vec<(u32, String)>,
+        model: PolicyModel,
         server: Option<Arc<Pod>>,
         failsafe: Failsafe,
         attached: BTreeMap<IpAddr, ObjectName>,
     ) -> Self {
-        let mut model = PolicyModel::new(former).with_failsafe(failsafe.clone());
+        let mut model = model.with_failsafe(failsafe.clone());
         attached
             .iter()
             .for_each(|(address, pod)| model.attach(*address, &pod.namespace, &pod.name));
@@ -244,13 +247,13 @@ impl State {
     /// After a panic, the model may be half updated. It is replaced by one like a new daemon's.
     fn lock(
         state: &Mutex<Self>,
-        former: impl FnOnce() -> Vec<(u32, String)>,
+        empty_model: impl FnOnce() -> PolicyModel,
     ) -> MutexGuard<'_, Self> {
         state.lock().unwrap_or_else(|poisoned| {
             let mut guard = poisoned.into_inner();
             guard.discarded.cancel();
             *guard = Self::new(
-                former(),
+                empty_model(),
                 guard.server.clone(),
                 guard.failsafe.clone(),
                 guard.attached.clone(),
@@ -409,20 +412,21 @@ mod tests {
     #[test]
     fn a_model_is_not_used_after_a_panic() {
         let address = IpAddr::from([10, 42, 0, 5]);
+        let empty = || PolicyModel::new([]);
         let state = Mutex::new(State::new(
-            Vec::new(),
+            empty(),
             None,
             Failsafe::default(),
             [(address, ObjectName::new("x", "web"))].into(),
         ));
-        let discarded = State::lock(&state, Vec::new).discarded.clone();
+        let discarded = State::lock(&state, empty).discarded.clone();
         let panicked = skep_supervisor::catch(|| {
-            let mut state = State::lock(&state, Vec::new);
+            let mut state = State::lock(&state, empty);
             state.model.detach(address);
             state.synced = true;
             panic!("planted");
         });
-        let fresh = State::lock(&state, Vec::new);
+        let fresh = State::lock(&state, empty);
         assert_eq!(panicked.unwrap_err().to_string(), "panicked: planted");
         assert!(discarded.is_cancelled() && !state.is_poisoned());
         assert!(!fresh.synced && !fresh.discarded.is_cancelled());

@@ -19,6 +19,7 @@ mod fragments;
 mod fuzz;
 mod history;
 mod host_port;
+mod ids;
 mod interfaces;
 mod kernel_drops;
 mod kube_proxy;

@@ -148,8 +148,8 @@ impl Node<'_> {
         all("delete")
     }
 
-    /// Gives a new Service one of the `former` ids, and changes its backends until they have been
-    /// written to more rows than `BACKENDS` and `MAGLEV` have.
+    /// Checks that a new Service gets none of the `former` ids, and changes its backends until they
+    /// have been written to more rows than `BACKENDS` and `MAGLEV` have.
     fn reuse_rows(&self, former: &BTreeSet<u32>) -> Result<()> {
         let sizes = || anyhow::Ok([self.size("BACKENDS")?, self.size("MAGLEV")?]);
         let before = sizes()?;
@@ -171,7 +171,8 @@ impl Node<'_> {
             )],
         )?;
         self.observe("service ids", || {
-            Ok(rows()?.any(|row| former.contains(&row.id)))
+            let ids: BTreeSet<u32> = rows()?.map(|row| row.id).collect();
+            Ok(!ids.is_empty() && ids.is_disjoint(former))
         })?;
         self.observe("backend rows", || {
             host += 1;

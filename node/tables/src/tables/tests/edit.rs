@@ -2,6 +2,8 @@ use std::time::Duration;
 
 use skep_netmodel::{Adjustments, Edit, Ejection};
 
+use std::collections::BTreeSet;
+
 use super::*;
 
 fn backend(number: u32) -> Backend {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use skep_abi::Metric;
 use skep_bpf::DomainRecorder;
+use skep_netmodel::PolicyModel;
 use skep_netns::{CLIENT, POD_PORT, Server, call, counter, there_and_back};
 use skep_testkit::wait_until;
 
@@ -84,6 +85,50 @@ fn a_resolved_address_is_allowed_for_its_ttl_and_its_connections_stay() {
         .record(pod, "example.com", &[(CLIENT.into(), 600)])
         .unwrap();
     call(&stage.world.pods[0].netns, CLIENT.into()).unwrap();
+}
+
+/// Identities, namespaces, blocks, domain names and policies share one sequence of ids (ADR 366).
+#[test]
+fn a_new_daemon_reuses_no_id_of_a_deleted_object() {
+    let (mut stage, mut recorder) = stage();
+    let _server = Server::start(&stage.world.client, "client", POD_PORT);
+    let pod = IpAddr::V4(stage.world.pods[0].address);
+    recorder
+        .record(pod, "example.com", &[(CLIENT.into(), 600)])
+        .unwrap();
+    stage.set_namespace("old", json!({}));
+    stage.set_pod("z", "c", json!({"pod": "old"}));
+    stage.write();
+    let earlier = stage.model.state().names.clone();
+    stage.clear();
+    stage.model.remove_namespace("old");
+    stage.model.remove_pod("z", "c");
+    stage.write();
+
+    stage.world.datapath = None;
+    stage.world.open().unwrap();
+    let kernel = stage.world.datapath().inspect();
+    stage.model = PolicyModel::new(kernel.policy_ids().unwrap())
+        .with_id_sequence(kernel.policy_id_sequence().unwrap());
+    stage.model.set_complete();
+    stage.model.attach(pod, "x", "a");
+    stage.set_namespace("new", json!({}));
+    stage.set_pod("x", "a", json!({"pod": "new"}));
+    let names = json!({"action": "Accept", "to": [{"domainNames": ["a.org", "b.org"]}]});
+    let rest = json!({"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]});
+    let spec = json!({"tier": "Admin", "subject": {"namespaces": {}}, "egress": [names, rest]});
+    stage.set_cluster_policy("others", &spec);
+    stage
+        .world
+        .datapath()
+        .sync_policy(stage.model.state())
+        .unwrap();
+
+    // The address was resolved for a pattern that is gone.
+    assert_denied(&stage, 0);
+    for (id, text) in &stage.model.state().names {
+        assert_eq!(earlier.get(id).unwrap_or(text), text, "id {id}");
+    }
 }
 
 #[test]

@@ -77,7 +77,7 @@ fn rules_count_their_look_ups_and_drops_are_reported() {
     );
     assert_eq!(hits(&stage), counts(1, 1), "no rule allowed it");
 
-    // The counts of a policy end with it, and its id may be used again.
+    // The counts of a policy end with it.
     stage.remove_policy("x", "web");
     stage.write();
     stage.set_policy("x", "web", &json!({"podSelector": {}, "ingress": [{}]}));
