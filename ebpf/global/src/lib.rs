@@ -8,8 +8,12 @@ use syn::{FnArg, ItemFn, Pat, ReturnType, Type, parse_macro_input};
 /// call.
 ///
 /// The kernel takes only the context, numbers, and pointers that may be null, and wants a number
-/// back. This attribute converts `Skb`, references, typed flags and `Step`. The name must be
+/// back. This attribute converts packets, references, typed numbers and `Step`. The name must be
 /// unique, each argument must be used, and zero must be a valid result.
+///
+/// The kernel checks the type of a context, so a function whose first argument is `impl AnyPacket`
+/// is compiled twice: under its own name for tc, and with the suffix `_xdp` for XDP. A program
+/// loads only the functions that it calls.
 #[proc_macro_attribute]
 pub fn global(_: TokenStream, item: TokenStream) -> TokenStream {
     let ItemFn {
@@ -24,6 +28,7 @@ pub fn global(_: TokenStream, item: TokenStream) -> TokenStream {
     let mut raw_types = vec![];
     let mut lowered = vec![];
     let mut lifted = vec![];
+    let mut is_generic = false;
     for input in &sig.inputs {
         let FnArg::Typed(input) = input else {
             panic!("a global function has no receiver")
@@ -43,11 +48,22 @@ pub fn global(_: TokenStream, item: TokenStream) -> TokenStream {
                 let lift = quote!(if #name.is_null() { return core::mem::zeroed() } else { &#mutability *#name });
                 (quote!(*#kind #elem), quote!(#name), lift)
             }
-            ty if is(ty, "Skb") => (
-                quote!(*mut aya_ebpf::bindings::__sk_buff),
+            ty if is(ty, "Skb") || is(ty, "Frame") => (
+                quote!(*mut <#ty as crate::kernel::packet::AnyPacket>::Context),
                 quote!(#name.raw()),
-                quote!(Skb::new(#name)),
+                quote!(#ty::new(#name)),
             ),
+            ty if is(ty, "impl AnyPacket") => {
+                assert!(names.is_empty(), "the packet is the first argument");
+                is_generic = true;
+                (
+                    quote!(*mut <Packet as AnyPacket>::Context),
+                    quote!(#name.as_ptr().cast()),
+                    quote!(Packet::new(#name)),
+                )
+            }
+            ty if is(ty, "CtKind") => (quote!(u8), quote!(#name.0), quote!(CtKind(#name))),
+            ty if is(ty, "Cause") => (quote!(u16), quote!(#name.0), quote!(Cause(#name))),
             ty if is_flags(ty) => (
                 quote!(<#ty as skep_abi::Flags>::Bits),
                 quote!(#name.bits()),
@@ -80,14 +96,9 @@ pub fn global(_: TokenStream, item: TokenStream) -> TokenStream {
         ),
         ReturnType::Type(_, ty) => (quote!(#ty), body, call),
     };
-    quote! {
-        #(#attrs)*
-        #[inline(always)]
-        #vis fn #name(#(#names: #types),*) #output {
-            #[inline(always)]
-            fn body(#inputs) #output #block
-
-            #[unsafe(no_mangle)]
+    let define = |symbol: &str| {
+        quote! {
+            #[unsafe(export_name = #symbol)]
             #[inline(never)]
             extern "C" fn #name(#(#names: #raw_types),*) -> #raw_output {
                 // SAFETY: the only caller is below, and passes the arguments of a safe function.
@@ -95,6 +106,33 @@ pub fn global(_: TokenStream, item: TokenStream) -> TokenStream {
                 unsafe { #body }
             }
             #call
+        }
+    };
+    let dispatch = if is_generic {
+        let packet = names[0];
+        let for_tc = define(&name.to_string());
+        let for_xdp = define(&format!("{name}_xdp"));
+        quote! {
+            if #packet.is_xdp() {
+                type Packet = crate::kernel::frame::Frame;
+                #for_xdp
+            } else {
+                type Packet = crate::kernel::skb::Skb;
+                #for_tc
+            }
+        }
+    } else {
+        define(&name.to_string())
+    };
+
+    quote! {
+        #(#attrs)*
+        #[inline(always)]
+        #vis fn #name(#(#names: #types),*) #output {
+            #[inline(always)]
+            fn body(#inputs) #output #block
+
+            #dispatch
         }
     }
     .into()

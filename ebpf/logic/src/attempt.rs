@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbouring_backends_have_different_rows() {
+    fn neighboring_backends_have_different_rows() {
         let key = |n: u16| {
             BackendKey::new(
                 7,

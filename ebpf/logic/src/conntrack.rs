@@ -9,8 +9,8 @@ use crate::flow::{Flow, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN};
 
 /// A UDP flow becomes a stream if it goes on for two seconds after a reply, as in netfilter.
 const STREAM_AFTER_TICKS: i32 = 8;
-/// How far a RST may be from the other end's last acknowledgement, in units of 64 KiB. A real one
-/// that is further ahead is repeated for the acknowledgements that are still on their way.
+/// How far a RST may be from the other end's last acknowledgment, in units of 64 KiB. A real one
+/// that is further ahead is repeated for the acknowledgments that are still on their way.
 const RST_DISTANCE: u16 = 2;
 /// The same for a FIN, which may follow 16 MiB in flight.
 const FIN_DISTANCE: u16 = 256;
@@ -45,7 +45,7 @@ pub fn first_status(flow: &Flow, is_reply: bool, now: u32) -> CtStatus {
 }
 
 /// The status after a packet. `entry_flags` are those of its direction, and `peer_ack` is the other
-/// end's last acknowledgement. Seeing a packet twice changes nothing.
+/// end's last acknowledgment. Seeing a packet twice changes nothing.
 #[inline(always)]
 pub fn advance(
     old: CtStatus,

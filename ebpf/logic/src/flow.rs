@@ -49,7 +49,7 @@ pub struct Flow {
     pub has_data: bool,
     /// TCP's sequence number, in the form of [`skep_abi::CtTransport::acks`]; 0 for others.
     pub seq: u16,
-    /// The same for its acknowledgement number.
+    /// The same for its acknowledgment number.
     pub ack: u16,
     /// The header that an ICMP error quotes, as it was received.
     pub(crate) quoted: IpHeader,
@@ -60,18 +60,22 @@ impl Flow {
     pub fn parse(frame: &[u8], ip: &IpHeader) -> Self {
         let mut flow = Self::default();
         if !flow.read(frame, ip) {
-            flow.read_rare(frame, ip);
+            flow.read_uncommon(frame, ip);
         }
         flow
     }
 
-    /// Reads a TCP or UDP header. `false` for all else, for which [`Flow::read_rare`] must follow.
+    /// Reads a TCP or UDP header. `false` for all else, for which [`Flow::read_uncommon`] must follow.
     #[inline(always)]
     pub fn read<P: Packet + ?Sized>(&mut self, packet: &P, ip: &IpHeader) -> bool {
         self.tuple.src = ip.src;
         self.tuple.dst = ip.dst;
-        (self.tuple.proto, self.tcp_flags, self.opens, self.has_data) = (ip.proto, 0, false, false);
-        (self.seq, self.ack) = (0, 0);
+        self.tuple.proto = ip.proto;
+        self.tcp_flags = 0;
+        self.opens = false;
+        self.has_data = false;
+        self.seq = 0;
+        self.ack = 0;
         if ip.part == Part::Later {
             return false;
         }
@@ -97,7 +101,7 @@ impl Flow {
 
     /// Reads the header of SCTP or ICMP.
     #[inline(always)]
-    pub fn read_rare<P: Packet + ?Sized>(&mut self, packet: &P, ip: &IpHeader) {
+    pub fn read_uncommon<P: Packet + ?Sized>(&mut self, packet: &P, ip: &IpHeader) {
         self.set_ports(0);
         let transport = match ip.proto {
             _ if ip.part == Part::Later => Some(Transport::Fragment),
@@ -142,8 +146,8 @@ impl Flow {
 
     #[inline(always)]
     const fn set_ports(&mut self, ports: u32) {
-        (self.tuple.src_port, self.tuple.dst_port) =
-            (Be16::from_ne(ports), Be16::from_ne(ports >> 16));
+        self.tuple.src_port = Be16::from_ne(ports);
+        self.tuple.dst_port = Be16::from_ne(ports >> 16);
         self.transport = Transport::Ports;
     }
 
@@ -182,7 +186,8 @@ impl Flow {
             _ if is_icmp(quoted) => echo_ports(ip.v4, packet.load(quoted.l4)?).unwrap_or(0),
             _ => 0,
         };
-        (self.tuple.src, self.tuple.proto) = (quoted.dst, quoted.proto);
+        self.tuple.src = quoted.dst;
+        self.tuple.proto = quoted.proto;
         self.set_ports(ports.rotate_left(16));
         Some(Transport::Error)
     }

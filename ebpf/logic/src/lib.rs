@@ -1,4 +1,4 @@
-//! Datapath logic: parsing, checksums, backend selection, connection tracking and policy.
+//! Datapath logic: parsing, checksums, the Service decision, connection tracking and policy.
 //!
 //! The code is generic over packets and tables. The programs in `ebpf/programs` implement
 //! [`Tables`] and [`Packet`] for the kernel, and the tests here use vectors and hash maps. Every
@@ -6,42 +6,66 @@
 
 #![no_std]
 
-mod affinity;
 mod attempt;
-mod backend;
 mod checksum;
 mod conntrack;
 mod flow;
 mod maglev;
-mod neighbour;
+mod neighbor;
 mod packet;
 mod policy;
 mod port;
 mod reply;
 mod rewrite;
 mod sctp;
+mod service;
 mod watch;
 
-pub use affinity::{is_certain, pick};
+use skep_abi::Tuple;
+
 pub use attempt::{attempt_slot, note_answer, note_attempt};
-pub use backend::{
-    Previous, Selected, Selection, Tables, find, find_internal, find_previous, is_in_place,
-    is_same, is_service_address, less_loaded, place, select, target_port,
-};
 pub use conntrack::{
     advance, exhausted_owner, first_status, is_closed, is_reopenable, is_tentative, note_ack,
     ticks_left, verdict_stamp,
 };
 pub use flow::{Flow, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN, Transport};
-pub use maglev::{flow_hash, hashed_port, is_hashed, socket_hash};
-pub use neighbour::{ON_LINK_HOPS, Solicitation};
+pub use maglev::{flow_hash, is_hashed};
+pub use neighbor::{ON_LINK_HOPS, Solicitation};
 pub use packet::{ETH_LEN, IpHeader, Malformed, Packet, Part, V4_LEN, V6_LEN};
 pub use policy::{End, Policies, Search, Verdict, allows, denied, evaluate, evaluate_direction};
 pub use port::{PORT_TRIES, UNPRIVILEGED, may_keep_port, snat_port, snat_range};
 pub use reply::{Cause, REPLY_MAX, REPLY_MIN, Reply, refusal};
-pub use rewrite::{PacketMut, has_partial_checksum, is_common, rewrite, rewrite_rare, set_hops};
+pub use rewrite::{
+    PacketMut, has_partial_checksum, is_common, rewrite, rewrite_uncommon, set_hops,
+};
 pub use sctp::crc32c_multiply;
+pub use service::{
+    Action, BackendTables, Call, Caller, Client, Decision, Deferral, FrontendTables, History,
+    Query, Socket, Tables, Target, choose, decide, decide_call, deferral, find, is_any_node,
+    is_deterministic, is_in_place, is_same, is_service_address, keep, less_loaded, lookup, place,
+    recall_affinity, select, store_affinity, usable,
+};
 pub use watch::{is_wanted, latency_bucket};
 
 // Headers are handled as little-endian words, and the programs are built for such CPUs only.
 const _: () = assert!(cfg!(target_endian = "little"));
+
+/// Copies a value word by word. For an assignment between two fields, the compiler first spills all
+/// words to the stack, because it does not know that the fields are distinct.
+#[inline(always)]
+pub const fn copy<T: Copy>(into: &mut T, from: &T) {
+    // SAFETY: the references are valid, and a mutable one overlaps no other.
+    unsafe { core::ptr::copy_nonoverlapping(from, into, 1) };
+}
+
+/// Sets `into` to the tuple of the replies to `from`, like [`copy`].
+#[inline(always)]
+pub const fn copy_reversed(into: &mut Tuple, from: &Tuple) {
+    copy(&mut into.src, &from.dst);
+    copy(&mut into.dst, &from.src);
+    into.src_port = from.dst_port;
+    into.dst_port = from.src_port;
+    into.proto = from.proto;
+    into.zone = from.zone;
+    into.pad = 0;
+}

@@ -36,7 +36,7 @@ pub const fn is_hashed(frontend: &Svc, inside: bool) -> bool {
 
 /// The port for [`flow_hash`].
 #[inline(always)]
-pub const fn hashed_port(frontend: &Svc, port: Be16) -> Be16 {
+pub(crate) const fn hashed_port(frontend: &Svc, port: Be16) -> Be16 {
     if frontend.affinity_timeout_s == 0 && !frontend.flags.contains(SvcFlags::SOURCE_HASH) {
         port
     } else {
@@ -44,17 +44,13 @@ pub const fn hashed_port(frontend: &Svc, port: Be16) -> Be16 {
     }
 }
 
-/// Hash of a socket, whose `client` is its network namespace's cookie. Cookies repeat on every
-/// node, so the end of the node's address is included.
+/// Stands in for the port in the [`flow_hash`] of a socket, whose client is the cookie of its
+/// network namespace. Cookies repeat on every node, so this is the end of the node's addresses.
 #[inline(always)]
-pub fn socket_hash(key: &SvcKey, client: &Ip, config: &Config) -> u32 {
+pub(crate) fn node_salt(config: &Config) -> Be16 {
     let [.., a, b] = config.node_v4.0;
     let [.., c, d] = config.node_v6.0;
-    flow_hash(
-        key,
-        client,
-        Be16::from_bytes([a.wrapping_add(c), b.wrapping_add(d)]),
-    )
+    Be16::from_bytes([a.wrapping_add(c), b.wrapping_add(d)])
 }
 
 /// Maps a 32-bit number evenly to `0..len`, without a division.

@@ -80,7 +80,7 @@ pub struct IpHeader {
     /// Fragmentation state.
     pub part: Part,
     /// Whether routers must not fragment the packet; always true for IPv6.
-    pub unfragmented: bool,
+    pub dont_fragment: bool,
 }
 
 /// Fragmentation state of a packet.
@@ -161,9 +161,13 @@ impl IpHeader {
         let len = (first >> 24 & 0x0f) * 4;
         self.src = Ip::from_v4(Ip4::from_ne(src));
         self.dst = Ip::from_v4(Ip4::from_ne(dst));
-        (self.v4, self.hop_word, self.proto) = (true, hop_word, hop_word.to_ne_bytes()[1]);
-        (self.l4, self.payload_len) = (at + len as usize, first.wrapping_sub(len) as u16);
-        (self.unfragmented, self.part) = (fragment & 0x4000 != 0, Part::Whole);
+        self.v4 = true;
+        self.hop_word = hop_word;
+        self.proto = hop_word.to_ne_bytes()[1];
+        self.l4 = at + len as usize;
+        self.payload_len = first.wrapping_sub(len) as u16;
+        self.dont_fragment = fragment & 0x4000 != 0;
+        self.part = Part::Whole;
         if fragment & 0x3fff != 0 {
             self.part = if fragment & 0x1fff == 0 {
                 Part::First
@@ -188,9 +192,14 @@ impl IpHeader {
         if u32::from_be(first) >> 28 != 6 || self.src.is_v4() || self.dst.is_v4() {
             return Err(Malformed);
         }
-        (self.v4, self.hop_word, self.proto) = (false, hop_word, hop_word.to_ne_bytes()[2]);
-        (self.l4, self.payload_len) = (at + V6_LEN, (u32::from_be(hop_word) >> 16) as u16);
-        (self.unfragmented, self.part, self.first_word) = (true, Part::Whole, first);
+        self.v4 = false;
+        self.hop_word = hop_word;
+        self.proto = hop_word.to_ne_bytes()[2];
+        self.l4 = at + V6_LEN;
+        self.payload_len = (u32::from_be(hop_word) >> 16) as u16;
+        self.dont_fragment = true;
+        self.part = Part::Whole;
+        self.first_word = first;
         if is_extension(self.proto) {
             self.skip_extensions(packet)
         } else {
@@ -223,7 +232,8 @@ impl IpHeader {
                 AUTHENTICATION => (len as usize + 2) * 4,
                 _ => (len as usize + 1) * 8,
             };
-            (self.proto, self.payload_len) = (next, end.wrapping_sub(self.l4) as u16);
+            self.proto = next;
+            self.payload_len = end.wrapping_sub(self.l4) as u16;
             if self.part == Part::Later || !is_extension(next) {
                 // A first fragment has all headers (RFC 7112), within its own length.
                 let is_cut = self.part == Part::First && self.l4 + TRANSPORT_LEN_MIN > end;

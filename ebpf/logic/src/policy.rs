@@ -111,11 +111,13 @@ pub fn evaluate<T: Policies>(
     opened: Option<bool>,
     search: &mut Search,
 ) -> Verdict {
-    (search.row.bits, search.row.key.proto, search.is_node) =
-        (POLICY_BITS, tuple.proto, tuple.zone == ZONE_NODE);
+    search.row.bits = POLICY_BITS;
+    search.row.key.proto = tuple.proto;
+    search.is_node = tuple.zone == ZONE_NODE;
     for _ in 0..ATTEMPTS {
-        (search.version, search.audit, search.is_admin_only) =
-            (tables.version(), Verdict::Pass, false);
+        search.version = tables.version();
+        search.audit = Verdict::Pass;
+        search.is_admin_only = false;
         let mut verdict = tables.evaluate_direction(tuple, opened.unwrap_or(true), search);
         if verdict == Verdict::Pass && (opened.is_none() || search.is_guessed) {
             search.is_admin_only = opened.is_some();
@@ -148,7 +150,8 @@ pub fn evaluate_direction<T: Policies>(
         (search.dst, search.src)
     };
     // Protocols without ports match only all-port rows. An ICMP echo id is not a port.
-    (search.row.key.port, search.opener) = (port, opener.ifindex);
+    search.row.key.port = port;
+    search.opener = opener.ifindex;
     if opener.flags.contains(EndpointFlags::EGRESS_POLICY)
         && !passes(tables, search, POLICY_EGRESS, from, to)
     {
@@ -177,7 +180,8 @@ fn passes<T: Policies>(
     if !tables.allows(search, own, other) {
         return false;
     }
-    (search.row.key.direction, search.found) = (direction | POLICY_AUDIT, PolicyRow::default());
+    search.row.key.direction = direction | POLICY_AUDIT;
+    search.found = PolicyRow::default();
     tables.add_row(search, PEER_ANYONE);
     if search.found.other.action() != 0 && !tables.allows(search, own, other) {
         search.audit = if direction == POLICY_EGRESS {
@@ -202,7 +206,8 @@ pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip
     } else {
         tables.peer(own, search)
     };
-    (search.row.key.subject, search.block.key.owner) = (subject.identity, subject.namespace);
+    search.row.key.subject = subject.identity;
+    search.block.key.owner = subject.namespace;
     search.found = PolicyRow::default();
     let peer = tables.peer(other, search);
     if peer.identity != 0 {
@@ -213,7 +218,8 @@ pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip
         add_peer(tables, search, tables.unidentified(other));
     }
     tables.add_row(search, PEER_ANYONE);
-    (search.block.bits, search.block.key.addr) = (BLOCK_BITS_OWNER + 128, *other);
+    search.block.bits = BLOCK_BITS_OWNER + 128;
+    search.block.key.addr = *other;
     add_block(tables, search, search.block.key.owner);
     if search.is_node || search.row.key.direction & POLICY_EGRESS != 0 {
         add_block(tables, search, BLOCK_OF_CLUSTER);

@@ -119,7 +119,8 @@ fn reset<P: Packet + ?Sized>(
             .wrapping_add(len.wrapping_sub(headers))
             .wrapping_add(phantom)
             .to_be_bytes();
-        (seq, out) = ([0; 4], TCP_RST | TCP_ACK);
+        seq = [0; 4];
+        out = TCP_RST | TCP_ACK;
     }
     let ends = [header[2], header[3], header[0], header[1]];
     if ip.v4 {
@@ -134,7 +135,7 @@ fn reset<P: Packet + ?Sized>(
     Ok(())
 }
 
-/// A TCP header with ports, sequence number, acknowledgement and flags.
+/// A TCP header with ports, sequence number, acknowledgment and flags.
 #[inline(always)]
 fn segment<const AT: usize>(ip: &IpHeader, words: [[u8; 4]; 3], flags: u8, reply: &mut Reply) {
     for (number, word) in words.iter().enumerate() {

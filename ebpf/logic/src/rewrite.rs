@@ -101,7 +101,7 @@ pub fn rewrite<P: PacketMut + ?Sized>(
 /// # Errors
 /// The packet is cut short, or is the first fragment of an SCTP packet whose ports change.
 #[inline(always)]
-pub fn rewrite_rare<P: PacketMut + ?Sized>(
+pub fn rewrite_uncommon<P: PacketMut + ?Sized>(
     packet: &mut P,
     ip: &mut IpHeader,
     flow: &mut Flow,

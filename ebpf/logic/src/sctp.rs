@@ -26,7 +26,8 @@ pub(crate) fn update_crc32c(
         if rest & 1 != 0 {
             difference = multiply(difference, shift);
         }
-        (shift, rest) = (multiply(shift, shift), rest >> 1);
+        shift = multiply(shift, shift);
+        rest = rest >> 1;
     }
     (u32::from_le_bytes(field) ^ difference).to_le_bytes()
 }
@@ -37,7 +38,8 @@ pub fn crc32c_multiply(mut a: u32, mut b: u32) -> u32 {
     let mut product = 0;
     for _ in 0..u32::BITS {
         product ^= b.wrapping_mul(a >> 31);
-        (a, b) = (a << 1, b >> 1 ^ POLYNOMIAL.wrapping_mul(b & 1));
+        a <<= 1;
+        b = b >> 1 ^ POLYNOMIAL.wrapping_mul(b & 1);
     }
     product
 }

@@ -98,7 +98,8 @@ mod tests {
         };
         let services = |id| {
             let mut services = [0; 16];
-            (services[0], services[1]) = (1, id);
+            services[0] = 1;
+            services[1] = id;
             services
         };
         for (watch, wanted) in [

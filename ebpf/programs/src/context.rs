@@ -5,16 +5,18 @@ use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
 use skep_abi::{
     ConfigFlags, CtRow, Egress, Endpoint, EndpointFlags, FlowEvent, Interface, Ip, Metric,
-    RemoteFlags, SvcKey, TcProgram, Tuple,
+    RemoteFlags, Tuple,
 };
-use skep_logic::{Flow, IpHeader, Reply, Search, Selected};
+use skep_logic::{Flow, IpHeader, Query, Reply, Search, Solicitation};
 
 use crate::kernel::fib::Route;
-use crate::kernel::skb::Skb;
+use crate::kernel::packet::AnyPacket;
 use crate::maps::{config, count_bytes};
 use crate::table::address::clear_endpoint;
 use crate::table::conntrack::Connection;
 
+/// The row of the programs that packets run.
+pub const PACKET_ROW: u32 = 0;
 /// The row of the programs that user space runs, which other programs may interrupt.
 pub const MAINTENANCE_ROW: u32 = 1;
 
@@ -22,17 +24,25 @@ pub const MAINTENANCE_ROW: u32 = 1;
 static CONTEXT: PerCpuArray<Context, 2> = PerCpuArray::new();
 
 /// A packet in the pipeline. Stages that change the packet keep `ip`, `flow` and `dst` current.
+///
+/// It does not say which hook is running. A hook composes the stages that it needs, and passes them
+/// what differs.
 #[repr(C)]
 pub struct Context {
     /// The numbers of the metrics that were counted, one in each byte, the last lowest.
     pub counted: u64,
+    /// The service to report if the packet is dropped; 0 is none.
+    pub service: u32,
+    /// From `classify`: the interface that leads back to a sender on another host; otherwise 0.
+    pub return_ifindex: u32,
     /// A copy of [`skep_abi::Config::flags`].
     pub flags: ConfigFlags,
     /// The tunnel's interface; 0 if there is none.
     pub overlay: u32,
-    /// The service to report if the packet is dropped; 0 is none.
-    pub service: u32,
-    pub hook: TcProgram,
+    /// From `classify`: whether the host stack has made the packet, and does not just forward it.
+    pub is_from_host: bool,
+    /// From `translate`: whether the packet has been rewritten.
+    pub is_rewritten: bool,
 
     // From `parse`.
     pub ip: IpHeader,
@@ -43,10 +53,12 @@ pub struct Context {
     pub src: Endpoint,
     /// The same for the destination.
     pub dst: Endpoint,
-    /// [`crate::table::address::remote_flags`] of the destination, where routing depends on them.
+    /// The prefix flags of the address that the packet is routed to, where routing depends on them.
     pub remote: RemoteFlags,
-    /// The destination's node, if it is behind the tunnel.
+    /// The node that has that address, if it is behind the tunnel.
     pub node: Ip,
+    /// The node that has sent the packet through the tunnel.
+    pub tunnel_source: Ip,
 
     // From `track`.
     /// The current tick.
@@ -54,28 +66,57 @@ pub struct Context {
     pub conn: Connection,
 
     // From `translate`.
-    pub is_rewritten: bool,
     /// The tuple that the packet arrived with, if it is rewritten.
     pub arrived: Tuple,
+    /// The low half of the cookie of the socket that has sent a pod's datagram to a Service; 0 for
+    /// other packets to one.
+    pub sender_cookie: u32,
 
-    // Scratch space of single stages.
+    // Space for values that do not fit on the stack. Each is valid from its lookup on.
+    /// The last route lookup.
     pub route: Route,
-    pub frontend: SvcKey,
-    pub picked: Selected,
-    /// The row of a connection that is being added, and the policy generation of its verdict.
+    /// The decision for a Service.
+    pub query: Query,
+    /// The row of a connection that is being added.
     pub new: CtRow,
+    /// The policy generation that the packet's verdict is from.
     pub generation: u32,
-    /// A tuple that a new connection may collide with, and the connection that has it.
-    pub key: Tuple,
+    /// How a connection that is being added gets its source port.
+    pub ports: PortPolicy,
+    /// The tuple of the replies to a flow.
+    pub reply_tuple: Tuple,
+    /// The connection that already has that tuple.
     pub clash: Connection,
-    /// `conn` or `clash`, while a stage has another connection there.
-    pub saved: Connection,
+    /// The connection whose port a remapped flow had wanted.
+    pub port_holder: Connection,
+    /// `conn`, while the host firewall has its own connection there.
+    pub outer_conn: Connection,
+    /// The connection that an ICMP error is about.
+    pub quoted_conn: Connection,
+    /// The tuple by which a socket is looked up.
+    pub socket_tuple: Tuple,
+    /// The tuple that policies are evaluated for.
+    pub policy_tuple: Tuple,
+    /// The state of that evaluation.
     pub search: Search,
+    /// The tuple of a packet to the wait address, while `flow` has the address that was called.
+    pub diverted: Tuple,
+    /// A row of `INTERFACES`.
     pub interface: Interface,
+    /// A row of `EGRESS`.
     pub egress: Egress,
+    /// The source address for SNAT.
+    pub snat_addr: Ip,
+    /// An address on the node that gets the packet unchanged, whatever its destination is.
+    pub via: Ip,
+    /// The event that is being reported.
     pub event: FlowEvent,
+    /// The ARP request or neighbor solicitation that is being answered.
+    pub solicitation: Solicitation,
+    /// The answer that the packet is turned into.
     pub reply: Reply,
-    pub socket: u64,
+    /// The kernel address of a listening socket.
+    pub listener_address: u64,
 
     // Kept between packets.
     /// The last row of `CONNTRACK` that this CPU has tried.
@@ -86,6 +127,66 @@ pub struct Context {
     pub listeners: [u8; 4_096],
 }
 
+/// The rules by which a translated connection gets its source port (ADR 222).
+#[repr(C, align(4))]
+#[derive(Clone, Copy)]
+pub struct PortPolicy {
+    /// Whose untracked flows may already use a port, if the client keeps its address.
+    pub rivals: Rivals,
+    /// Whether the client of a Service keeps its port if that is free.
+    pub keeps_client_port: bool,
+    /// Whether the last attempt of a SYN takes the port of a connection that is not established.
+    pub evicts_tentative: bool,
+    /// Whether the connection may be masqueraded later, and must differ from those that are.
+    pub avoids_masqueraded: bool,
+}
+
+/// The end of a connection whose sockets a source port must not collide with.
+#[repr(u8)]
+#[derive(Clone, Copy)]
+pub enum Rivals {
+    /// The host's sockets and frontends.
+    Host,
+    /// The local pod that opens the connection.
+    Client,
+    /// The local pod, or the host, that accepts it.
+    Server,
+}
+
+impl PortPolicy {
+    /// For flows that have an address of the node.
+    pub const HOST: Self = Self {
+        rivals: Rivals::Host,
+        keeps_client_port: false,
+        evicts_tentative: false,
+        avoids_masqueraded: false,
+    };
+    /// For flows of local pods.
+    pub const POD: Self = Self {
+        rivals: Rivals::Client,
+        avoids_masqueraded: true,
+        ..Self::HOST
+    };
+    /// For flows of other hosts. STUN, RTP and game servers need the client's port, and a SYN flood
+    /// must not hold all ports towards a backend.
+    pub const EXTERNAL: Self = Self {
+        rivals: Rivals::Server,
+        keeps_client_port: true,
+        evicts_tentative: true,
+        ..Self::HOST
+    };
+}
+
+/// One of a packet's destinations.
+#[repr(u32)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Destination {
+    /// The one in its headers.
+    Current,
+    /// The one that its connection translates it to.
+    Translated,
+}
+
 impl Context {
     /// Runs a program with this CPU's context.
     ///
@@ -93,17 +194,19 @@ impl Context {
     /// Nothing else uses the row until `program` has last used it. Packet hooks do not interrupt
     /// each other, but sending a clone out of an interface runs that interface's programs.
     #[inline(always)]
-    pub unsafe fn with<T>(
-        row: u32,
-        hook: TcProgram,
-        program: impl FnOnce(&mut Self) -> T,
-    ) -> Option<T> {
+    pub unsafe fn with<T>(row: u32, program: impl FnOnce(&mut Self) -> T) -> Option<T> {
         // SAFETY: by the caller.
         let cx = unsafe { &mut *CONTEXT.get_ptr_mut(row)? };
         let config = config()?;
-        (cx.counted, cx.flags, cx.overlay, cx.service, cx.hook) =
-            (0, config.flags, config.overlay, 0, hook);
+
+        cx.counted = 0;
+        cx.service = 0;
+        cx.return_ifindex = 0;
+        cx.flags = config.flags;
+        cx.overlay = config.overlay;
+        cx.is_from_host = false;
         cx.is_rewritten = false;
+        cx.flow.tuple.zone = 0;
         cx.conn.clear();
         clear_endpoint(&mut cx.src);
         Some(program(cx))
@@ -128,30 +231,19 @@ impl Context {
     /// Whether a policy selects one of the ends.
     #[inline(always)]
     pub const fn is_enforced(&self) -> bool {
-        self.src
-            .flags
-            .union(self.dst.flags)
-            .intersects(EndpointFlags::POLICY)
-    }
-
-    /// Whether the packet arrives from another host.
-    #[inline(always)]
-    pub const fn is_inbound(&self) -> bool {
-        matches!(
-            self.hook,
-            TcProgram::HostIngress | TcProgram::OverlayIngress
-        )
+        let both = self.src.flags.union(self.dst.flags);
+        both.intersects(EndpointFlags::POLICY)
     }
 
     /// Counts the packet.
     #[inline(always)]
-    pub fn count(&mut self, skb: Skb, metric: Metric) {
-        self.count_by_number(skb, metric as u32);
+    pub fn count(&mut self, packet: impl AnyPacket, metric: Metric) {
+        self.count_by_number(metric as u32, packet.len());
     }
 
     #[inline(always)]
-    pub fn count_by_number(&mut self, skb: Skb, metric: u32) {
+    pub fn count_by_number(&mut self, metric: u32, len: u32) {
         self.counted = self.counted << 8 | u64::from(metric);
-        count_bytes(metric, skb.len());
+        count_bytes(metric, len);
     }
 }

@@ -2,7 +2,6 @@
 
 mod capture;
 mod cgroup;
-mod foreign;
 mod host;
 mod kfree_skb;
 mod l3;

@@ -1,7 +1,9 @@
 //! Safe wrappers of the kernel's helpers.
 
 pub mod fib;
+pub mod frame;
 pub mod memory;
+pub mod packet;
 pub mod skb;
 pub mod socket;
 pub mod tunnel;

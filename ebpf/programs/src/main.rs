@@ -1,10 +1,11 @@
-//! The eBPF programs (ADR 329). Each module uses only those below it.
+//! The eBPF programs, whose design is in `ebpf/README.md`. Each module uses only those below it.
 //!
 //! | module | what |
 //! |---|---|
 //! | `hook` | the programs: the stages of each interface, the socket hooks and the tracepoint |
 //! | `pipeline` | the stages: parse, classify, track, translate, enforce, route, deliver |
-//! | `rare` | fragments, rejections, waiting packets and neighbour discovery |
+//! | `slow_path` | fragments, rejections, waiting packets and neighbor discovery |
+//! | `nexthop` | the source address and the next node of a new connection |
 //! | `observe` | flow events, the flow history and stats |
 //! | `context` | what the stages know about a packet |
 //! | `table` | lookups: addresses, Services, policies and connections |
@@ -25,9 +26,10 @@ mod context;
 mod hook;
 mod kernel;
 mod maps;
+mod nexthop;
 mod observe;
 mod pipeline;
-mod rare;
+mod slow_path;
 mod step;
 mod table;
 

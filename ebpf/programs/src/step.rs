@@ -23,6 +23,18 @@ impl Stop {
     pub const EXPIRED: Self = Self(NonZeroU32::new(259).unwrap());
     /// Its route lookup has failed, and the host stack would refuse its source address.
     pub const UNROUTED: Self = Self(NonZeroU32::new(260).unwrap());
+    /// The hook answers it with a RST or an ICMP error, as for a closed port.
+    pub const REFUSE: Self = Self(NonZeroU32::new(261).unwrap());
+    /// The hook answers it with an echo reply.
+    pub const ECHO: Self = Self(NonZeroU32::new(262).unwrap());
+    /// The hook hands it to the daemon, until its Service wakes.
+    pub const WAIT: Self = Self(NonZeroU32::new(263).unwrap());
+
+    /// Whether the hook has more to do: [`Stop::EXPIRED`], and all constants after it.
+    #[inline(always)]
+    pub const fn needs_answer(self) -> bool {
+        self.0.get() >= Self::EXPIRED.0.get()
+    }
 
     /// The number of the drop reason.
     #[inline(always)]

@@ -7,3 +7,4 @@ pub mod datagram;
 pub mod inherited;
 pub mod policy;
 pub mod service;
+pub mod traffic;

@@ -11,8 +11,9 @@ use aya::EbpfLoader;
 use aya::programs::Program;
 use object::{Object as _, ObjectSection as _, ObjectSymbol as _, RelocationTarget, SymbolKind};
 
-/// The kernel allows 512 bytes. The rest is for what it adds itself, as for `bpf_loop`.
-const STACK_BYTES_MAX: u32 = 416;
+/// The kernel allows 512 bytes, and adds up to 96 itself, as for `bpf_loop`. The rest is kept for
+/// later features, which may raise this to 416.
+const STACK_BYTES_MAX: u32 = 352;
 const FRAMES_MAX: usize = 8;
 /// Before Linux 6.9, each frame is rounded up to this, also an empty one.
 const FRAME_BYTES: u32 = 32;

@@ -1,13 +1,15 @@
 //! Explains what would happen to a connection, and which table entries decide it.
 //!
 //! A synthetic packet runs through a side-effect-free copy of the node's programs
-//! ([`crate::trial`]). The kernel has no test run for socket programs, so their logic runs in user
-//! space, on the kernel's tables. Between programs, the kernel's routes decide.
+//! ([`trial`]). The kernel has no test run for socket programs, so the decision that they call runs
+//! in user space, on the kernel's tables. Between programs, the kernel's routes decide.
 
 mod frame;
 mod packet;
 mod policy;
+mod service;
 mod socket;
+mod tables;
 mod trial;
 
 use std::collections::HashMap;
@@ -17,11 +19,13 @@ use std::sync::atomic::AtomicU16;
 
 use skep_abi::{
     BACKENDS, Backend, CONFIG, Config, EGRESS, ENDPOINTS, Endpoint, IPCACHE, Ip, MAGLEV, MaglevRow,
-    NAME_ENDPOINT, NAMES, NODE_ADDRS, NODE_OWN, NameKey, POD_NETNS, PROTO_TCP, PROTO_UDP,
+    NAME_ENDPOINT, NAMES, NODE_ADDRS, NODE_OWN, NameKey, PROTO_TCP, PROTO_UDP,
 };
+use skep_logic::Client;
 use skep_tables::{MapEntry, Show};
 
 use crate::error::Error;
+use crate::explain::socket::Connected;
 use crate::explain::trial::Trial;
 use crate::inspect::Inspector;
 use crate::kernel::mapped::MappedRows;
@@ -145,6 +149,16 @@ enum Origin {
     Outside(u32, IpAddr),
 }
 
+impl Origin {
+    /// The client that the Service decision sees in its packets.
+    const fn client(&self) -> Client {
+        match self {
+            Self::Outside(..) => Client::External,
+            Self::Node | Self::Pod(..) | Self::ForeignPod(_) => Client::Local,
+        }
+    }
+}
+
 impl<'a> Explainer<'a> {
     /// Loads the copy of the programs. Call it, and [`Explainer::explain`], in the node's network
     /// namespace.
@@ -178,90 +192,43 @@ impl<'a> Explainer<'a> {
             Ok(origin) => origin,
             Err(elsewhere) => return Ok(elsewhere),
         };
+        let client = origin.client();
         steps.extend(self.port_range(asked, question.proto));
-        steps.extend(self.ejections(
-            asked,
-            question.proto,
-            !matches!(origin, Origin::Outside(..)),
-        ));
-        steps.extend(self.tiers(
-            asked,
-            question.proto,
-            !matches!(origin, Origin::Outside(..)),
-        ));
+        steps.extend(self.ejections(asked, question.proto, client));
+        steps.extend(self.tiers(asked, question.proto, client));
+
         let has_socket = matches!(question.proto, PROTO_TCP | PROTO_UDP)
             && question.has_socket
-            && !matches!(origin, Origin::Outside(..));
-        if self.is_per_packet(question, &origin, &mut steps)?
-            || !has_socket
-            || !self.has_socket_program(question, &mut steps)?
-        {
-            if let Some((frontend, _)) = self.service_entry(
-                asked,
-                question.proto,
-                !matches!(origin, Origin::Outside(..)),
-            ) {
-                self.renew_affinity(question, &frontend)?;
+            && client.is_internal();
+        let connected = if has_socket && self.has_socket_program(question, &mut steps)? {
+            self.connect(question, &origin, &mut steps)?
+        } else {
+            Connected::PerPacket
+        };
+
+        let (outcome, others) = match connected {
+            Connected::Ended(outcome) => (outcome, Vec::new()),
+            Connected::PerPacket => {
+                if let Some((frontend, _)) = self.service_entry(asked, question.proto, client) {
+                    self.renew_affinity(question, &frontend)?;
+                }
+                let outcome = self.follow(question, &origin, asked, &mut steps)?;
+                let others = self.other_backends(question, &origin, asked, &outcome)?;
+                (outcome, others)
             }
-            let outcome = self.follow(question, &origin, asked, &mut steps)?;
-            let others = self.other_backends(question, &origin, asked, &outcome)?;
-            return Ok(Explanation {
-                steps,
-                outcome,
-                others,
-            });
-        }
-        let targets = match self.connect(question, &origin, &mut steps)? {
-            Ok(targets) => targets,
-            Err(outcome) => {
-                return Ok(Explanation {
-                    steps,
-                    outcome,
-                    others: Vec::new(),
-                });
+            // Only the steps to the first backend are shown.
+            Connected::To(targets) => {
+                let outcome = self.follow(question, &origin, targets[0], &mut steps)?;
+                let follow = |to: &SocketAddr| self.follow(question, &origin, *to, &mut Vec::new());
+                let others = targets[1..].iter().map(follow).collect::<Result<_, _>>()?;
+                (outcome, others)
             }
         };
-        let mut outcomes = Vec::new();
-        for (number, target) in targets.into_iter().enumerate() {
-            let mut unseen = Vec::new();
-            let steps = if number == 0 { &mut steps } else { &mut unseen };
-            outcomes.push(self.follow(question, &origin, target, steps)?);
-        }
-        let outcome = outcomes.remove(0);
         Ok(Explanation {
             steps,
             outcome,
-            others: outcomes,
+            others,
         })
-    }
-
-    /// Whether the socket programs leave the connection to `pod_egress`. If so, adds a step.
-    fn is_per_packet(
-        &self,
-        question: &Question,
-        origin: &Origin,
-        steps: &mut Vec<Step>,
-    ) -> Result<bool, Error> {
-        let Origin::Pod(own, _) = origin else {
-            return Ok(false);
-        };
-        let pods = self.kernel.maps[POD_NETNS].dump()?;
-        let Some((cookie, pod)) = pods.iter().find(|(_, pod)| pod.endpoint == own.id) else {
-            return Ok(false);
-        };
-        let decision = if pod.is_per_packet != 0 {
-            "not translated here: this pod's Services are translated per packet"
-        } else if question.proto == PROTO_UDP && question.has_socket {
-            "not translated here: a pod's UDP sockets are translated per packet"
-        } else {
-            return Ok(false);
-        };
-        steps.push(step(
-            "socket",
-            decision,
-            vec![entry(POD_NETNS.name, cookie, pod)],
-        ));
-        Ok(true)
     }
 
     /// Whether the socket program is attached. If not, adds a step; the tc programs then translate.
@@ -338,10 +305,10 @@ impl<'a> Explainer<'a> {
                 let source = SocketAddr::new(address, self.free_port(address, target, proto)?);
                 let mut packet = frame::make([[0; 6]; 2], source, target, proto);
                 let outcome = self.run_from("host_ingress", ifindex, &mut packet, steps)?;
-                match self.service_entry(target, proto, false) {
+                match self.service_entry(target, proto, Client::External) {
                     // The node's routes lead out of the cluster, where no host has the address.
                     Some((frontend, entry))
-                        if socket::is_cluster_ip(&frontend) && outcome.receiver == "outside" =>
+                        if service::is_cluster_ip(&frontend) && outcome.receiver == "outside" =>
                     {
                         let name = self.service_name(&frontend);
                         let decision = format!(

@@ -45,6 +45,11 @@ impl Crafted {
         }
     }
 
+    /// The frame, before any program has run.
+    pub fn frame(&self) -> Vec<u8> {
+        self.frame.clone()
+    }
+
     /// Runs the program. Returns the resulting frame, or `None` if it is dropped.
     ///
     /// # Panics

@@ -15,9 +15,10 @@ use anyhow::{Context, Result, anyhow, ensure};
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 /// The checked directories: a crate's sources, and the module in it. Empty is the whole crate.
-const CYCLE_FREE: [(&str, &str); 3] = [
+const CYCLE_FREE: [(&str, &str); 4] = [
     ("cli/src", "net"),
     ("ebpf/logic/src", ""),
+    ("ebpf/programs/src", ""),
     ("node/bpf/src", ""),
 ];
 /// Bounds a chain of re-exports, which may loop in code that does not compile.

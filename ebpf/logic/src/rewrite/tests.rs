@@ -91,7 +91,7 @@ fn forwarded(mut packet: Vec<u8>, to: &Tuple) -> Vec<u8> {
     if is_common(&ip) {
         rewrite(bytes, &mut ip, &mut parsed, to)
     } else {
-        rewrite_rare(bytes, &mut ip, &mut parsed, to, crate::crc32c_multiply)
+        rewrite_uncommon(bytes, &mut ip, &mut parsed, to, crate::crc32c_multiply)
     }
     .unwrap();
     set_hops(bytes, &mut ip, hops).unwrap();

@@ -6,9 +6,10 @@ use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
 use skep_abi::{Be16, Ip, PacketHeader, SNAP_LEN_MAX, Stage, SvcKey, TcProgram, Tuple};
 use skep_global::global;
-use skep_logic::{Flow, IpHeader, Packet as _, Transport};
+use skep_logic::{Flow, IpHeader, Packet as _, Transport, copy};
 
 use crate::kernel::now_ns;
+use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::skb::{Skb, bounded};
 use crate::maps::{CAPTURE, CAPTURE_FILTER, PACKETS};
 use crate::pipeline::parse::parse_headers;
@@ -45,7 +46,9 @@ pub fn begin_capture(skb: Skb, program: TcProgram) -> bool {
         return false;
     }
     let header = &mut snapshot.header;
-    (header.time_ns, header.ifindex, header.program) = (now_ns, skb.ifindex(), program as u8);
+    header.time_ns = now_ns;
+    header.ifindex = skb.ifindex();
+    header.program = program as u8;
     snapshot.snap_len = capture.snap_len;
     read_tuple(skb, &mut snapshot.ip, &mut snapshot.flows[0]);
     copy_frame(skb, snapshot)
@@ -55,31 +58,34 @@ pub fn begin_capture(skb: Skb, program: TcProgram) -> bool {
 /// now if the program has translated it.
 #[global]
 pub fn end_capture(skb: Skb, verdict: i32, counted: u64) {
-    // SAFETY: the row belongs to this CPU.
-    let Some(snapshot) = SNAPSHOT
-        .get_ptr_mut(0)
-        .map(|snapshot| unsafe { &mut *snapshot })
-    else {
+    let Some(snapshot) = SNAPSHOT.get_ptr_mut(0) else {
         return;
     };
+    // SAFETY: the row belongs to this CPU.
+    let snapshot = unsafe { &mut *snapshot };
+    snapshot.header.verdict = verdict;
+    snapshot.header.counted = counted;
+
     read_tuple(skb, &mut snapshot.ip, &mut snapshot.flows[1]);
-    let [before, after] = [&snapshot.flows[0].tuple, &snapshot.flows[1].tuple];
+    report_matching(skb, snapshot);
+}
+
+#[global]
+fn report_matching(skb: Skb, snapshot: &mut Snapshot) {
+    let before = &snapshot.flows[0].tuple;
+    let after = &snapshot.flows[1].tuple;
     let is_translated =
         before.src != after.src || before.dst != after.dst || before.ports() != after.ports();
-    if !(matches_filter(before) || (is_translated && matches_filter(after))) {
-        return;
-    }
-    (snapshot.header.verdict, snapshot.header.counted) = (verdict, counted);
-    report_snapshot(
-        snapshot,
-        if is_translated {
-            Stage::Before
-        } else {
-            Stage::Only
-        } as u32,
-    );
-    if is_translated && copy_frame(skb, snapshot) {
-        report_snapshot(snapshot, Stage::After as u32);
+
+    if !is_translated {
+        if matches_filter(before) {
+            report_snapshot(snapshot, Stage::Only);
+        }
+    } else if matches_filter(before) || matches_filter(after) {
+        report_snapshot(snapshot, Stage::Before);
+        if copy_frame(skb, snapshot) {
+            report_snapshot(snapshot, Stage::After);
+        }
     }
 }
 
@@ -87,12 +93,10 @@ pub fn end_capture(skb: Skb, verdict: i32, counted: u64) {
 #[inline(always)]
 fn read_tuple(skb: Skb, ip: &mut IpHeader, flow: &mut Flow) {
     if parse_headers(skb, ip, flow).is_err() || flow.transport != Transport::Ports {
-        flow.tuple = Tuple {
-            src: ip.src,
-            dst: ip.dst,
-            proto: ip.proto,
-            ..Tuple::default()
-        };
+        flow.tuple = Tuple::default();
+        copy(&mut flow.tuple.src, &ip.src);
+        copy(&mut flow.tuple.dst, &ip.dst);
+        flow.tuple.proto = ip.proto;
     }
 }
 
@@ -125,7 +129,7 @@ fn copy_frame(skb: Skb, snapshot: &mut Snapshot) -> bool {
 }
 
 #[global]
-fn report_snapshot(snapshot: &mut Snapshot, stage: u32) {
+fn report_snapshot(snapshot: &mut Snapshot, stage: Stage) {
     snapshot.header.stage = stage as u8;
     let Ok(used) = bounded::<SNAP_LEN_MAX>(snapshot.header.len.min(snapshot.snap_len)) else {
         return;

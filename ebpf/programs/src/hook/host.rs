@@ -3,70 +3,90 @@
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use skep_abi::{
-    ConfigFlags, CtEntryFlags, CtKind, FlowVerdict, Metric, PROTO_ICMPV6, PROTO_SCTP, PROTO_UDP,
-    REASON_UNKNOWN_PORT, TcProgram,
+    ConfigFlags, CtEntryFlags, CtKind, Metric, PROTO_ICMPV6, PROTO_SCTP, PROTO_UDP, TcProgram,
 };
 use skep_global::global;
-use skep_logic::{Cause, ETH_LEN, IpHeader, Packet as _, Transport, is_service_address};
+use skep_logic::{Decision, ETH_LEN, IpHeader, Packet as _, Transport};
 
-use crate::context::Context;
+use crate::context::{Context, PortPolicy};
 use crate::hook::capture::is_captured;
-use crate::hook::tc::{conclude, run};
+use crate::hook::tc::{Hook, conclude, run};
+use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::skb::{Skb, TC_DROP, TC_NEXT, mark};
 use crate::maps::count_bytes;
-use crate::observe::event::{note_decision, report_packet};
-use crate::pipeline::enforce::firewall::{self, Role};
-use crate::pipeline::translate::masquerade;
-use crate::pipeline::{classify, enforce, parse, route, track, translate};
-use crate::rare::answer::{answer_neighbour, reject};
-use crate::rare::fragment::hold_fragment;
-use crate::rare::split::{needs_split, split_packet};
+use crate::observe::event::note_decision;
+use crate::pipeline::enforce::firewall::{self, Counterpart, Role};
+use crate::pipeline::enforce::pods::{self, Path};
+use crate::pipeline::translate::masquerade::{self, SourceTrust};
+use crate::pipeline::translate::{self, service};
+use crate::pipeline::{classify, parse, route, track};
+use crate::slow_path::answer::{ReplyPath, answer_neighbor};
+use crate::slow_path::fragment::hold_fragment;
+use crate::slow_path::split::{needs_split, split_packet};
 use crate::step::{Step, drop_if};
-use crate::table::address::{find_egress, find_endpoint, is_of_stack, is_secondary, remote_flags};
+use crate::table::address::{
+    find_egress, find_endpoint, is_host_local, is_secondary, remote_flags,
+};
 use crate::table::conntrack::may_be_tracked;
-use crate::table::service::Services;
+
+const HOST_INGRESS: Hook = Hook {
+    program: TcProgram::HostIngress,
+    reply_path: ReplyPath::Out,
+};
+const OVERLAY_INGRESS: Hook = Hook {
+    program: TcProgram::OverlayIngress,
+    reply_path: ReplyPath::Tunnel,
+};
+const HOST_EGRESS: Hook = Hook {
+    program: TcProgram::HostEgress,
+    reply_path: ReplyPath::In,
+};
 
 /// Packets that arrive at an external interface.
 #[classifier]
 fn host_ingress(ctx: TcContext) -> i32 {
-    run(Skb::of(&ctx), TcProgram::HostIngress, |skb, cx| {
+    run(Skb::of(&ctx), HOST_INGRESS.program, |skb, cx| {
         if !parse::headers(skb, cx)? {
             // The kernel strips only a priority tag, and would route a tagged packet in it
             // unchecked.
             let is_tagged = matches!(skb.load(ETH_LEN - 2), Some([0x81, 0x00] | [0x88, 0xa8]));
-            drop_if(is_tagged && !skb.is_of_vlan(), Metric::DropMalformed)?;
-            return answer_neighbour(skb, cx);
+            drop_if(is_tagged && !skb.is_vlan_tagged(), Metric::DropMalformed)?;
+            return answer_neighbor(skb, cx);
         }
-        classify::from_interface(skb, cx)?;
-        if skb.is_of_vlan() || (skb.is_for_other_host() && is_secondary(skb.ifindex())) {
+        classify::from_interface(cx, skb.ifindex())?;
+        // The frame is for a VLAN or macvlan interface above, whose own program gets it next.
+        if skb.is_vlan_tagged() || (skb.is_for_other_host() && is_secondary(skb.ifindex())) {
             return Ok(());
         }
+
         let received = receive(skb, cx);
-        conclude(skb, cx, received)?;
+        conclude(skb, cx, HOST_INGRESS, received)?;
         if cx.ip.proto == PROTO_ICMPV6 {
-            answer_neighbour(skb, cx)?;
+            answer_neighbor(skb, cx)?;
         }
-        firewall::check(skb, cx, Role::Receiver)
+        firewall::check(skb, cx, Role::Receiver, Counterpart::OtherHost)
     })
 }
 
 /// Packets that come out of the tunnel.
 #[classifier]
 fn overlay_ingress(ctx: TcContext) -> i32 {
-    run(Skb::of(&ctx), TcProgram::OverlayIngress, |skb, cx| {
+    run(Skb::of(&ctx), OVERLAY_INGRESS.program, |skb, cx| {
         let is_ip = parse::headers(skb, cx)?;
         classify::from_tunnel(skb, cx, is_ip)?;
+
         let received = receive(skb, cx);
-        conclude(skb, cx, received)?;
-        firewall::check(skb, cx, Role::Receiver)
+        conclude(skb, cx, OVERLAY_INGRESS, received)?;
+        firewall::check(skb, cx, Role::Receiver, Counterpart::OtherHost)
     })
 }
 
-/// Delivers a packet to its pod, or forwards it to a backend or a client.
+/// Delivers a packet from another host to its pod, or forwards it to a backend or a client.
 #[inline(always)]
 fn receive(skb: Skb, cx: &mut Context) -> Step {
-    parse::fragment(skb, cx)?;
+    parse::reordered_fragment(skb, cx)?;
     let is_direct = cx.is_to_pod();
+    // The tunnel's outer packets are the busiest flow to the host, and never have a connection.
     let is_tracked = if is_direct {
         track::is_needed(cx)
     } else {
@@ -78,29 +98,47 @@ fn receive(skb: Skb, cx: &mut Context) -> Step {
     if is_direct {
         note_decision(skb, cx, Metric::RemoteDelivery);
     }
+
     if is_tracked {
         track::track_packet(cx);
         if !is_direct {
-            masquerade::yield_to_host(skb, cx);
-            firewall::check(skb, cx, Role::Frontend)?;
-            translate::service::balance(skb, cx)?;
+            masquerade::release_port_to_host(skb, cx);
+            firewall::check(skb, cx, Role::Frontend, Counterpart::OtherHost)?;
+            service::balance_external(skb, cx)?;
+            if service::is_error_for_other_node(skb, cx) {
+                return route::route_unchanged(skb, cx);
+            }
         }
-        translate::avoid_collision(skb, cx)?;
-        translate::before_policy(skb, cx)?;
+        if cx.conn.is(CtKind::DSR) {
+            return route::route_to_dsr_backend(skb, cx);
+        }
+        // The next hop of a reply may have learned the address at another interface.
+        if skb.is_for_other_host() && cx.conn.is_reply() && cx.conn.is_translated() {
+            skb.accept_any_mac()?;
+        }
+        translate::avoid_collision(skb, cx, PortPolicy::EXTERNAL)?;
+        translate::before_policy(skb, cx, Metric::NodePortForward)?;
     }
+
     if cx.is_to_pod() {
-        masquerade::spare_inbound(skb, cx)?;
+        masquerade::track_inbound_flow(skb, cx)?;
         // The host's netfilter rules come first, and then `pod_ingress` does the rest.
         if is_secondary(skb.ifindex()) && (is_direct || cx.conn.is_reply()) {
             return Ok(());
         }
     }
-    enforce::pods::check(skb, cx)?;
+    pods::check(skb, cx, Path::Direct)?;
     translate::after_policy(skb, cx)?;
-    let has_snat = cx.conn.entry.flags.contains(CtEntryFlags::SNAT);
+    forward(skb, cx)
+}
+
+#[inline(always)]
+fn forward(skb: Skb, cx: &mut Context) -> Step {
+    let has_snat = cx.conn.has(CtEntryFlags::SNAT);
     if cx.is_to_pod() {
         route::route_to_pod(skb, cx)
     } else if cx.conn.is_reply() && has_snat {
+        // Clients inside the cluster have no interface of their own.
         if cx.conn.entry.ifindex == 0 {
             route::route_packet(skb, cx)
         } else {
@@ -108,6 +146,7 @@ fn receive(skb: Skb, cx: &mut Context) -> Step {
         }
     } else if cx.conn.is(CtKind::SERVICE) {
         classify::guard_tunnel(cx)?;
+        // Without SNAT, the backend is behind the host stack.
         if has_snat {
             route::route_to_backend(skb, cx)
         } else {
@@ -120,14 +159,19 @@ fn receive(skb: Skb, cx: &mut Context) -> Step {
 
 #[inline(always)]
 fn leave_to_stack(skb: Skb, cx: &mut Context) -> Step {
-    if is_of_stack(&cx.ip.dst) {
+    if is_host_local(&cx.ip.dst) {
         if cx.flow.is_generic() {
-            masquerade::spare_host(skb, cx);
+            masquerade::track_host_flow(cx, SourceTrust::MayBeForged);
         }
         return Ok(());
     }
+
     classify::guard_transit(cx)?;
-    translate::service::refuse_transit(skb, cx)
+    // The router has sent a Service's external address to this node, and would get it back.
+    if service::is_closed_external_port(cx) && route::leads_back(skb, cx) {
+        return service::refuse(cx, Decision::ClosedPort, skb.len());
+    }
+    Ok(())
 }
 
 /// Packets that leave through an external interface.
@@ -141,14 +185,20 @@ fn host_egress(ctx: TcContext) -> i32 {
             return TC_NEXT;
         }
     }
-    run(skb, TcProgram::HostEgress, |skb, cx| {
-        if is_decided || !parse::headers(skb, cx)? || skb.is_of_vlan() {
+
+    run(skb, HOST_EGRESS.program, |skb, cx| {
+        if is_decided || !parse::headers(skb, cx)? || skb.is_vlan_tagged() {
             return Ok(());
         }
-        parse::fragment(skb, cx)?;
-        firewall::check(skb, cx, Role::Sender)?;
+        parse::fragment(cx);
+        cx.is_from_host = skb.is_from_host();
+        if cx.is_from_host {
+            firewall::check(skb, cx, Role::Sender, Counterpart::OtherHost)?;
+        }
         find_endpoint(&cx.ip.src, &mut cx.src);
         classify::guard_encryption(cx)?;
+
+        // A pod of another node has an egress address here if this node is its gateway.
         let has_egress = find_egress(&cx.ip.src, &mut cx.egress)
             && cx.egress.addr != cx.ip.src
             && !is_secondary(skb.ifindex());
@@ -162,23 +212,25 @@ fn host_egress(ctx: TcContext) -> i32 {
         if classify::has_tunnel_port(cx) {
             return Ok(());
         }
+
         translate_for_host(skb, cx)?;
-        let ifindex = cx.conn.entry.ifindex;
-        if cx.conn.is_translated() && cx.conn.is_reply() {
-            // The stack has chosen the interface by the untranslated address.
-            let sent = if ifindex == 0 || ifindex == skb.ifindex() {
-                Ok(())
-            } else {
-                route::route_to_client(skb, cx)
-            };
-            return conclude(skb, cx, sent);
-        }
-        if cx.ip.proto == PROTO_UDP {
-            refuse_unknown_port(skb, cx)
-        } else {
-            Ok(())
-        }
+        let sent = send_for_host(skb, cx);
+        conclude(skb, cx, HOST_EGRESS, sent)
     })
+}
+
+#[inline(always)]
+fn send_for_host(skb: Skb, cx: &mut Context) -> Step {
+    if cx.conn.is_translated() && cx.conn.is_reply() {
+        // The stack has chosen the interface by the untranslated address.
+        let ifindex = cx.conn.entry.ifindex;
+        if ifindex != 0 && ifindex != skb.ifindex() {
+            return route::route_to_client(skb, cx);
+        }
+    } else if cx.ip.proto == PROTO_UDP {
+        return service::refuse_unknown_port(cx);
+    }
+    Ok(())
 }
 
 /// Packets that go into the tunnel. Only those of the host have not passed another program.
@@ -189,12 +241,14 @@ fn overlay_egress(ctx: TcContext) -> i32 {
         count_bytes(Metric::DropMalformed as u32, skb.len());
         return TC_DROP;
     }
+
     run(skb, TcProgram::OverlayEgress, |skb, cx| {
         if !skb.is_from_host() || !parse::headers(skb, cx)? {
             return Ok(());
         }
-        parse::fragment(skb, cx)?;
-        firewall::check(skb, cx, Role::Sender)?;
+        parse::fragment(cx);
+        cx.is_from_host = true;
+        firewall::check(skb, cx, Role::Sender, Counterpart::OtherHost)?;
         translate_for_host(skb, cx)
     })
 }
@@ -203,7 +257,7 @@ fn overlay_egress(ctx: TcContext) -> i32 {
 #[global]
 fn split(skb: Skb) -> Step {
     let mut ip = IpHeader::default();
-    let may_split = ip.read(&skb)? && !ip.unfragmented;
+    let may_split = ip.read(&skb)? && !ip.dont_fragment;
     if may_split {
         split_packet(skb, &ip)
     } else {
@@ -215,37 +269,28 @@ fn split(skb: Skb) -> Step {
 /// packets. Keeps the host's own flows off the ports of translated ones.
 #[inline(always)]
 fn translate_for_host(skb: Skb, cx: &mut Context) -> Step {
-    let is_own = skb.is_from_host();
     let is_error = cx.flow.transport == Transport::Error;
     // The host's netfilter rules may give its address to the flows of its containers.
     let has_no_socket =
-        cx.flow.is_generic() || cx.ip.proto == PROTO_SCTP || (!is_own && cx.flow.opens);
-    if !(has_no_socket || is_error || may_be_tracked(&cx.flow.tuple))
-        || !(is_own || is_of_stack(&cx.ip.src))
-    {
+        cx.flow.is_generic() || cx.ip.proto == PROTO_SCTP || (!cx.is_from_host && cx.flow.opens);
+    let is_relevant = has_no_socket || is_error || may_be_tracked(&cx.flow.tuple);
+    if !is_relevant || !(cx.is_from_host || is_host_local(&cx.ip.src)) {
         return Ok(());
     }
+
     track::track_packet(cx);
-    if is_own || cx.is_on(ConfigFlags::FOREIGN) || is_secondary(skb.ingress_ifindex()) {
-        translate::avoid_collision(skb, cx)?;
+    // Other forwarded packets got their port from the program at which they came in.
+    if cx.is_from_host || cx.is_on(ConfigFlags::FOREIGN) || is_secondary(skb.ingress_ifindex()) {
+        translate::avoid_collision(skb, cx, PortPolicy::HOST)?;
     }
     if has_no_socket {
-        masquerade::spare_host(skb, cx);
+        masquerade::track_host_flow(cx, SourceTrust::Verified);
     }
-    if (cx.conn.is(CtKind::REMAPPED) || (is_error && cx.conn.is(CtKind::MASQUERADE)))
-        && !cx.conn.is_reply()
-    {
+
+    let has_other_port =
+        cx.conn.is(CtKind::REMAPPED) || (is_error && cx.conn.is(CtKind::MASQUERADE));
+    if has_other_port && !cx.conn.is_reply() {
         return translate::rewrite_packet(skb, cx);
     }
     translate::after_policy(skb, cx)
-}
-
-/// Sockets refuse other calls, but no hook sees what a connected UDP socket sends.
-#[global]
-fn refuse_unknown_port(skb: Skb, cx: &mut Context) -> Step {
-    if !is_service_address(&Services::OUTSIDE, cx.ip.dst) || !is_of_stack(&cx.ip.src) {
-        return Ok(());
-    }
-    report_packet(cx, FlowVerdict::REFUSED, REASON_UNKNOWN_PORT);
-    reject(skb, cx, Cause::PORT)
 }

@@ -5,17 +5,17 @@ use aya_ebpf::macros::{btf_map, raw_tracepoint};
 use aya_ebpf::programs::RawTracePointContext;
 use skep_abi::{
     Be16, Endpoint, FlowEvent, Ip, KernelLayout, NODE_POD, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
-    PodNetns, RemoteFlags, SCOPE_EXTERNAL, Svc, SvcKey,
+    PodNetns, RemoteFlags,
 };
 use skep_global::global;
-use skep_logic::{ETH_LEN, IpHeader, Packet as _, Part, find};
+use skep_logic::{Client, ETH_LEN, IpHeader, Packet as _, Part};
 
 use crate::kernel::memory::{Linear, netns_of};
 use crate::kernel::tunnel::tunnel_port;
 use crate::maps::{KERNEL_LAYOUT, NODE_ADDRS, POD_NETNS, SealedMap as _, config};
 use crate::observe::failure::note_kernel_drop;
-use crate::table::address::{find_endpoint, is_pods, remote_flags};
-use crate::table::service::Services;
+use crate::table::address::{find_endpoint, is_pod_ip, remote_flags};
+use crate::table::service::service_at;
 
 /// Not part of the packet hooks' context, because this program can interrupt them.
 #[btf_map]
@@ -48,18 +48,19 @@ fn kfree_skb(ctx: RawTracePointContext) -> Option<()> {
     if ip.dst.is_multicast() || (reason == layout.no_socket.into() && ip.proto != PROTO_UDP) {
         return None;
     }
-    event.service = frontend_service(event);
+    event.service =
+        service_at(&event.dst, event.dst_port, event.proto, Client::External).unwrap_or(0);
     let owner = match is_in_node {
         true if event.service != 0
-            || is_of_any_pod(&ip.src)
-            || is_of_any_pod(&ip.dst)
+            || is_any_pod_ip(&ip.src)
+            || is_any_pod_ip(&ip.dst)
             || is_tunneled(event) =>
         {
             &ip.src
         }
         // A pod can forge packets in its own namespace, so they count against its own rates.
-        false if is_of_endpoint(&ip.dst, pod.endpoint) => &ip.dst,
-        false if is_of_endpoint(&ip.src, pod.endpoint) => &ip.src,
+        false if is_endpoint_ip(&ip.dst, pod.endpoint) => &ip.dst,
+        false if is_endpoint_ip(&ip.src, pod.endpoint) => &ip.src,
         _ => return None,
     };
     note_kernel_drop(
@@ -87,35 +88,19 @@ fn parse_dropped(skb: u64, layout: &KernelLayout, dropped: &mut Dropped) -> bool
         && ip.part != Part::Later
         && let Some([ports]) = packet.words(ip.l4)
     {
-        (event.src_port, event.dst_port) = (Be16::from_ne(ports), Be16::from_ne(ports >> 16));
+        event.src_port = Be16::from_ne(ports);
+        event.dst_port = Be16::from_ne(ports >> 16);
     }
     true
 }
 
-/// The service whose frontend is the destination; 0 is none.
 #[global]
-fn frontend_service(event: &FlowEvent) -> u32 {
-    let mut key = SvcKey {
-        addr: event.dst,
-        port: event.dst_port,
-        proto: event.proto,
-        scope: SCOPE_EXTERNAL,
-    };
-    let mut frontend = Svc::default();
-    if find(&Services::OUTSIDE, &mut key, &mut frontend) {
-        frontend.service
-    } else {
-        0
-    }
+fn is_any_pod_ip(addr: &Ip) -> bool {
+    is_pod_ip(addr) || NODE_ADDRS.read_or_default(*addr) == NODE_POD
 }
 
 #[global]
-fn is_of_any_pod(addr: &Ip) -> bool {
-    is_pods(addr) || NODE_ADDRS.read_or_default(*addr) == NODE_POD
-}
-
-#[global]
-fn is_of_endpoint(addr: &Ip, id: u32) -> bool {
+fn is_endpoint_ip(addr: &Ip, id: u32) -> bool {
     let mut pod = Endpoint::default();
     find_endpoint(addr, &mut pod) && pod.id == id
 }

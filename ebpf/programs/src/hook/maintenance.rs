@@ -3,13 +3,13 @@
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use skep_abi::{CT_SWEEP_ROWS, CtImport, CtKind, CtSweep, RemoteFlags, TcProgram};
+use skep_abi::{CT_SWEEP_ROWS, CtImport, CtKind, CtSweep, RemoteFlags};
 use skep_global::global;
-use skep_logic::ETH_LEN;
+use skep_logic::{ETH_LEN, copy};
 
-use crate::context::{Context, MAINTENANCE_ROW};
+use crate::context::{Context, Destination, MAINTENANCE_ROW};
 use crate::kernel::skb::Skb;
-use crate::pipeline::track;
+use crate::pipeline::track::{self, Evict};
 use crate::step::encode;
 use crate::table::address::{find_endpoint, is_node, remote_flags};
 use crate::table::conntrack::{collect_row, find_connection, generation, now, release_by_address};
@@ -18,9 +18,10 @@ use crate::table::conntrack::{collect_row, find_connection, generation, now, rel
 /// the table also works without this.
 #[classifier]
 fn ct_sweep(ctx: TcContext) -> i32 {
-    let (Ok(sweep), now) = (ctx.load::<CtSweep>(ETH_LEN), now()) else {
+    let Ok(sweep) = ctx.load::<CtSweep>(ETH_LEN) else {
         return -1;
     };
+    let now = now();
     for offset in 0..CT_SWEEP_ROWS {
         sweep_row(&sweep, offset, now);
     }
@@ -31,6 +32,7 @@ fn ct_sweep(ctx: TcContext) -> i32 {
 fn sweep_row(sweep: &CtSweep, offset: u32, now: u32) {
     let row = sweep.first.wrapping_add(offset);
     if !collect_row(row, now) && !sweep.addr.is_none() && !release_by_address(row, &sweep.addr) {
+        // A packet has changed the status meanwhile.
         release_by_address(row, &sweep.addr);
     }
 }
@@ -43,36 +45,36 @@ fn ct_import(ctx: TcContext) -> i32 {
         if !read_import(Skb::of(&ctx), cx) {
             return -1;
         }
-        (cx.flow.tuple, cx.now, cx.generation) =
-            (cx.new.original, now(), generation().wrapping_sub(1));
+        cx.flow.tuple.set(&cx.new.original);
+        cx.now = now();
+        cx.generation = generation().wrapping_sub(1);
+
         // The earlier table is still in use, and may have given the tuple or the port away again.
         let replaces = |cx: &Context| !cx.conn.is(CtKind::PLAIN) || cx.clash.is(CtKind::PLAIN);
         if find_connection(&cx.flow.tuple, &mut cx.clash, cx.now) && replaces(cx) {
             cx.clash.release();
         }
-        if track::has_clash(cx, true, false) && replaces(cx) {
+        if track::has_clash(cx, Destination::Translated, Evict::Closed) && replaces(cx) {
             cx.clash.release();
         }
         let from = remote_flags(&cx.flow.tuple.src);
         if find_endpoint(&cx.flow.tuple.src, &mut cx.src) || from.contains(RemoteFlags::PODS) {
             cx.conn.entry.ifindex = 0;
         }
-        track::choose_owners(
-            cx,
-            from,
-            is_node(&cx.flow.tuple.src),
-            cx.flow.tuple.dst_port.to_ne(),
-        );
+        cx.is_from_host = is_node(&cx.flow.tuple.src);
+        track::choose_owners(cx, from, cx.flow.tuple.dst_port.to_ne());
         encode(track::add_as_is(cx)).cast_signed()
     };
     // SAFETY: the daemon runs one import at a time.
-    unsafe { Context::with(MAINTENANCE_ROW, TcProgram::HostIngress, import) }.unwrap_or(-1)
+    unsafe { Context::with(MAINTENANCE_ROW, import) }.unwrap_or(-1)
 }
 
 #[global]
 fn read_import(skb: Skb, cx: &mut Context) -> bool {
-    skb.ctx()
-        .load(ETH_LEN)
-        .map(|CtImport { row, entry }| (cx.new, cx.conn.entry) = (row, entry))
-        .is_ok()
+    let Ok(CtImport { row, entry }) = skb.ctx().load(ETH_LEN) else {
+        return false;
+    };
+    copy(&mut cx.new, &row);
+    copy(&mut cx.conn.entry, &entry);
+    true
 }

@@ -1,32 +1,30 @@
 //! TCP connection events from `sock_ops`, for service stats, the state of backends, and flow
 //! watchers.
 
-use aya_ebpf::{
-    bindings::{
-        BPF_SK_STORAGE_GET_F_CREATE, BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_RETRANS_CB,
-        BPF_SOCK_OPS_RETRANS_CB_FLAG, BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG,
-        BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_CLOSE, BPF_TCP_ESTABLISHED, BPF_TCP_SYN_SENT,
-        bpf_sock_ops,
-    },
-    helpers::{bpf_get_netns_cookie, bpf_sk_storage_get},
-    macros::sock_ops,
-    programs::SockOpsContext,
+use aya_ebpf::bindings::{
+    BPF_SK_STORAGE_GET_F_CREATE, BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_RETRANS_CB,
+    BPF_SOCK_OPS_RETRANS_CB_FLAG, BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG,
+    BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_CLOSE, BPF_TCP_ESTABLISHED, BPF_TCP_SYN_SENT,
+    bpf_sock_ops,
 };
+use aya_ebpf::helpers::{bpf_get_netns_cookie, bpf_sk_storage_get};
+use aya_ebpf::macros::sock_ops;
+use aya_ebpf::programs::SockOpsContext;
 use skep_abi::{
     BackendKey, Be16, ConfigFlags, FlowEvent, FlowVerdict, Ip, Ip4, PROTO_TCP, REASON_RESET,
     REASON_UNANSWERED, RemoteFlags, SockFlags, SockOrigin, TcpConnect, TrafficBytes, TrafficKey,
 };
+use skep_logic::Client;
 
 use crate::kernel::coarse_ns;
 use crate::maps::{SOCK_ORIGIN, is_on};
 use crate::observe::event::report;
 use crate::observe::history::keep_event;
 use crate::observe::stats::{ESTABLISHED, RETRANSMITS, add_stat};
-use crate::observe::traffic::add_traffic;
-use crate::table::address::is_pods;
-use crate::table::address::remote_flags;
+use crate::table::address::{is_pod_ip, remote_flags};
 use crate::table::backend::{answered, attempted, count_connection, note_use};
-use crate::table::service::is_frontend_for_pods;
+use crate::table::service::service_at;
+use crate::table::traffic::add_traffic;
 
 const AF_INET: u32 = 2;
 /// `srtt_us` is in eighths of a microsecond.
@@ -95,15 +93,13 @@ fn establish(ctx: &mut SockOpsContext) {
     let mut follows_state = false;
     if let Some(origin) = &stored(ctx, 0).copied() {
         latency_us = latency(ctx, origin);
-        (service, service_port, follows_state) = (
-            origin.service,
-            origin.port,
-            origin
-                .transport
-                .connect()
-                .flags()
-                .intersects(SockFlags::COUNTED | SockFlags::SLEEPS),
-        );
+        service = origin.service;
+        service_port = origin.port;
+        follows_state = origin
+            .transport
+            .connect()
+            .flags()
+            .intersects(SockFlags::COUNTED | SockFlags::SLEEPS);
         answered(&backend(origin));
         if origin
             .transport
@@ -194,7 +190,8 @@ fn settle_socket(ctx: &mut SockOpsContext) {
         let place = remote_flags(&key.server);
         // A connection whose packets are translated is counted in the connection table.
         if !place.contains(RemoteFlags::PODS)
-            && (key.server.is_loopback() || is_frontend_for_pods(&key.server, port))
+            && (key.server.is_loopback()
+                || service_at(&key.server, Be16::from_ne(port), PROTO_TCP, Client::Local).is_some())
         {
             return;
         }
@@ -247,7 +244,8 @@ fn fail(ctx: &mut SockOpsContext) {
     let mut service = 0;
     let mut service_port = Be16::new(0);
     if let Some(origin) = stored(ctx, 0) {
-        (service, service_port) = (origin.service, origin.port);
+        service = origin.service;
+        service_port = origin.port;
     }
     let event = FlowEvent {
         service,
@@ -257,7 +255,7 @@ fn fail(ctx: &mut SockOpsContext) {
         ..FlowEvent::default()
     };
     let event = &mut with_ends(ctx, event);
-    if service != 0 || (is_answered && is_pods(&event.dst)) {
+    if service != 0 || (is_answered && is_pod_ip(&event.dst)) {
         keep_event(event, &event.src, coarse_ns());
     }
     if is_on(ConfigFlags::WATCHED) {

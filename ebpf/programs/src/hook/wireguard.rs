@@ -9,7 +9,7 @@ use crate::kernel::tunnel::tunnel_port;
 
 #[classifier]
 fn wg_ingress(ctx: TcContext) -> i32 {
-    if is_of_tunnel(&ctx) != Some(true) {
+    if is_tunnel_packet(&ctx) != Some(true) {
         return TC_DROP;
     }
     // SAFETY: the context is valid for the whole program.
@@ -19,7 +19,7 @@ fn wg_ingress(ctx: TcContext) -> i32 {
 
 /// A later fragment has no port. Without the first, the kernel does not deliver it.
 #[inline(always)]
-fn is_of_tunnel(ctx: &TcContext) -> Option<bool> {
+fn is_tunnel_packet(ctx: &TcContext) -> Option<bool> {
     let [first, _, _, _, _, _, high, low, _, proto] = ctx.load::<[u8; 10]>(0).ok()?;
     let (proto, transport, is_later) = match first {
         0x45 => (proto, 20, u16::from_be_bytes([high, low]) & 0x1fff != 0),

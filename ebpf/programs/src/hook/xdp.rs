@@ -1,25 +1,22 @@
 //! XDP forwarding, in the driver, before the kernel allocates a socket buffer. It handles packets
 //! of known flows that leave through their ingress interface: from clients to remote backends, and
 //! the replies. All other packets pass unchanged to the tc programs, which create the flows. They
-//! also get one packet of each flow every few seconds, to refresh neighbours.
+//! also get one packet of each flow every few seconds, to refresh neighbors.
 
-use aya_ebpf::bindings::{xdp_action, xdp_md};
-use aya_ebpf::helpers::{bpf_xdp_get_buff_len, bpf_xdp_load_bytes, bpf_xdp_store_bytes};
+use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS, XDP_TX};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
-use skep_abi::{ConfigFlags, CtEntryFlags, CtKind, CtStatusFlags, Metric, PROTO_TCP, TcProgram};
+use skep_abi::{ConfigFlags, CtEntryFlags, CtKind, CtStatusFlags, Metric, PROTO_TCP};
 use skep_global::global;
-use skep_logic::{
-    ETH_LEN, Malformed, Packet, PacketMut, Part, TCP_FIN, TCP_RST, TCP_SYN, has_partial_checksum,
-    rewrite, set_hops,
-};
+use skep_logic::{ETH_LEN, Part, TCP_FIN, TCP_RST, TCP_SYN, has_partial_checksum, set_hops};
 
-use crate::context::Context;
-use crate::kernel::skb::succeeded;
+use crate::context::{Context, PACKET_ROW};
+use crate::kernel::frame::Frame;
+use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::tunnel::tunnel_port;
 use crate::maps::count_bytes;
-use crate::observe::traffic::meter_packet;
-use crate::pipeline::translate::service::is_backend_listed;
+use crate::pipeline::translate::{self, service};
+use crate::pipeline::{classify, track};
 use crate::table::conntrack::{find_connection, now, update_connection};
 
 /// The first packet in each 2³ ticks is left to tc.
@@ -27,144 +24,118 @@ const REFRESH_BITS: u32 = 3;
 
 #[xdp(frags)]
 fn host_xdp(ctx: XdpContext) -> u32 {
-    let forward = |cx: &mut Context| {
-        let is_ours = is_plain(ctx.ctx, cx) && is_forwarded(cx, ctx.ingress_ifindex() as u32);
-        if is_ours {
-            transmit(ctx.ctx, cx)
-        } else {
-            xdp_action::XDP_PASS
-        }
-    };
-    // SAFETY: this program sends no clone.
-    unsafe { Context::with(0, TcProgram::HostIngress, forward) }.unwrap_or(xdp_action::XDP_PASS)
+    run_xdp(Frame::of(&ctx), |frame, cx| {
+        // Packets that change a connection's state are left to tc.
+        parse_plain(frame, cx)
+            && cx.flow.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0
+            && find_known(frame, cx)
+    })
 }
 
-/// Whether it is a whole TCP or UDP packet without IP options, which changes no connection's state.
+/// Opens connections to Services with the stages that tc uses, and leaves all later packets to tc.
+/// Only tests load it: it has no host firewall, and answers nothing.
+#[xdp(frags)]
+fn test_xdp_open(ctx: XdpContext) -> u32 {
+    run_xdp(Frame::of(&ctx), |frame, cx| {
+        let is_candidate = parse_plain(frame, cx)
+            && cx.flow.opens
+            && classify::from_interface(cx, frame.ifindex()).is_ok()
+            && !cx.is_to_pod();
+        if !is_candidate {
+            return false;
+        }
+
+        track::track_packet(cx);
+        service::balance_external(frame, cx).is_ok() && turns_around(frame, cx)
+    })
+}
+
+/// Sends the frame out again if `is_ours` has found its connection.
+#[inline(always)]
+fn run_xdp(frame: Frame, is_ours: impl FnOnce(Frame, &mut Context) -> bool) -> u32 {
+    let forward = |cx: &mut Context| {
+        if is_ours(frame, cx) {
+            transmit(frame, cx)
+        } else {
+            XDP_PASS
+        }
+    };
+    // SAFETY: these programs send no clone.
+    unsafe { Context::with(PACKET_ROW, forward) }.unwrap_or(XDP_PASS)
+}
+
+/// Reads the headers of a whole TCP or UDP packet without IP options, which may take another hop.
 #[global]
-fn is_plain(ctx: *mut xdp_md, cx: &mut Context) -> bool {
-    let frame = Frame(ctx);
+fn parse_plain(frame: Frame, cx: &mut Context) -> bool {
     let ip = &mut cx.ip;
     ip.read(&frame) == Ok(true)
         && ip.part == Part::Whole
         && ip.options_len() == 0
         && ip.hops() > 1
         && cx.flow.read(&frame, ip)
-        && cx.flow.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0
 }
 
-/// Whether the packet's connection is between two other hosts.
+/// Whether the packet has a connection that needs none of the checks in tc.
 #[inline(always)]
-fn is_forwarded(cx: &mut Context, ifindex: u32) -> bool {
+fn find_known(frame: Frame, cx: &mut Context) -> bool {
     cx.now = now();
-    find_connection(&cx.flow.tuple, &mut cx.conn, cx.now)
-        && cx.conn.is(CtKind::SERVICE)
-        && cx.conn.entry.flags.contains(CtEntryFlags::SNAT)
-        && cx.conn.entry.ifindex == ifindex
+    let is_current = find_connection(&cx.flow.tuple, &mut cx.conn, cx.now)
+        && turns_around(frame, cx)
         && !cx.conn.status.flags.contains(CtStatusFlags::ENDED)
-        && (cx.conn.status.seen ^ cx.now) >> REFRESH_BITS == 0
-        && (cx.overlay == 0 || cx.conn.entry.to.dst_port != tunnel_port())
-        && (cx.conn.is_reply() || is_admitted(cx))
+        && (cx.conn.status.seen ^ cx.now) >> REFRESH_BITS == 0;
+    if !is_current || cx.conn.is_reply() {
+        return is_current;
+    }
+
+    // A UDP flow moves when its backend is removed. A TCP connection cannot.
+    !cx.is_on(ConfigFlags::NODE_POLICY)
+        && (cx.ip.proto == PROTO_TCP || service::is_backend_listed(cx))
 }
 
-/// Whether a client's packet needs none of the checks in tc.
+/// Whether the packet's connection is between two other hosts, with its client at this interface.
 #[inline(always)]
-fn is_admitted(cx: &mut Context) -> bool {
-    !cx.is_on(ConfigFlags::NODE_POLICY) && (cx.ip.proto == PROTO_TCP || is_backend_listed(cx))
+fn turns_around(frame: Frame, cx: &Context) -> bool {
+    cx.conn.is(CtKind::SERVICE)
+        && cx.conn.has(CtEntryFlags::SNAT)
+        && cx.conn.entry.ifindex == frame.ifindex()
+        // tc drops these packets.
+        && (cx.overlay == 0 || cx.conn.entry.to.dst_port != tunnel_port())
 }
 
 #[global]
-fn transmit(ctx: *mut xdp_md, cx: &mut Context) -> u32 {
-    // SAFETY: the context is valid for the whole program.
-    let len = unsafe { bpf_xdp_get_buff_len(ctx) } as u32;
-    let mut frame = Frame(ctx);
+fn transmit(mut frame: Frame, cx: &mut Context) -> u32 {
+    let len = frame.len();
+    let ip_len = len.wrapping_sub(ETH_LEN as u32).min(u16::MAX.into()) as u16;
     let to = &cx.conn.entry.to;
     let ifindex = cx.conn.entry.ifindex;
-    let route = cx.route.ask_for(
-        ifindex,
-        &cx.ip,
-        &cx.flow.tuple,
-        to,
-        len.wrapping_sub(ETH_LEN as u32).min(u16::MAX.into()) as u16,
-    );
+    cx.route
+        .prepare_flow_lookup(ifindex, &cx.ip, &cx.flow.tuple, to, ip_len);
     if has_partial_checksum(&frame, &cx.ip)
-        || !route.find_with_neighbour(ctx.cast(), &to.dst, 0)
-        || route.fib.ifindex != ifindex
+        || !cx.route.find_with_neighbor(frame, &to.dst, 0)
+        || cx.route.fib.ifindex != ifindex
     {
-        return xdp_action::XDP_PASS;
+        return XDP_PASS;
     }
+
     update_connection(&mut cx.conn, &cx.flow, cx.now);
-    if cx.conn.entry.flags.contains(CtEntryFlags::METERED) {
-        meter_frame(ctx, len, cx);
-    }
-    let hops = cx.ip.hops() - 1;
-    let written = rewrite(&mut frame, &mut cx.ip, &mut cx.flow, &cx.conn.entry.to)
-        .and_then(|()| set_hops(&mut frame, &mut cx.ip, hops))
-        .and_then(|()| frame.store(0, &[cx.route.fib.dmac, cx.route.fib.smac]));
-    count_bytes(
-        if cx.conn.is_reply() {
-            Metric::NodePortReverse
-        } else {
-            Metric::NodePortForward
-        } as u32,
-        len,
-    );
-    count_bytes(
-        if written.is_ok() {
-            Metric::XdpForward
-        } else {
-            Metric::DropMalformed
-        } as u32,
-        len,
-    );
-    if written.is_ok() {
-        xdp_action::XDP_TX
+    let direction = if cx.conn.is_reply() {
+        Metric::NodePortReverse
     } else {
-        xdp_action::XDP_DROP
-    }
-}
+        Metric::NodePortForward
+    };
+    count_bytes(direction as u32, len);
 
-#[global]
-fn meter_frame(ctx: *mut xdp_md, len: u32, cx: &Context) {
-    meter_packet(&Frame(ctx), len, cx);
-}
-
-/// A frame at the XDP hook.
-struct Frame(*mut xdp_md);
-
-impl Frame {
-    #[inline(always)]
-    fn store<T>(&self, offset: usize, bytes: &T) -> Result<(), Malformed> {
-        let from = (&raw const *bytes).cast_mut().cast();
-        // SAFETY: the helper only reads the bytes.
-        succeeded(unsafe {
-            bpf_xdp_store_bytes(self.0, offset as u32, from, size_of::<T>() as u32)
-        })
-    }
-}
-
-impl Packet for Frame {
-    #[inline(always)]
-    fn read(&self, offset: usize, into: &mut [u8]) -> bool {
-        // SAFETY: the helper writes `into`.
-        unsafe {
-            bpf_xdp_load_bytes(
-                self.0,
-                offset as u32,
-                into.as_mut_ptr().cast(),
-                into.len() as u32,
-            ) == 0
-        }
-    }
-}
-
-impl PacketMut for Frame {
-    #[inline(always)]
-    fn write<const N: usize>(
-        &mut self,
-        offset: usize,
-        words: &[u32; N],
-        _: bool,
-    ) -> Result<(), Malformed> {
-        self.store(offset, words)
+    let hops = cx.ip.hops() - 1;
+    let is_written = translate::rewrite_common(frame, cx).is_ok()
+        && set_hops(&mut frame, &mut cx.ip, hops).is_ok()
+        && frame
+            .store(0, &[cx.route.fib.dmac, cx.route.fib.smac])
+            .is_ok();
+    if is_written {
+        count_bytes(Metric::XdpForward as u32, len);
+        XDP_TX
+    } else {
+        count_bytes(Metric::DropMalformed as u32, len);
+        XDP_DROP
     }
 }

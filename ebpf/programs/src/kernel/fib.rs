@@ -6,13 +6,12 @@ use aya_ebpf::bindings::{
     BPF_FIB_LKUP_RET_UNSUPP_LWT, BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup, bpf_redir_neigh,
 };
 use aya_ebpf::btf_maps::lpm_trie::Key;
-use aya_ebpf::cty::c_void;
 use aya_ebpf::helpers::{self, bpf_redirect_neigh};
 use skep_abi::{Ip, Ip4, PROTO_ICMP, PROTO_ICMPV6, RouteKey, Tuple};
 use skep_global::global;
 use skep_logic::{Cause, IpHeader};
 
-use crate::kernel::skb::Skb;
+use crate::kernel::packet::AnyPacket;
 use crate::maps::{ROUTE_MTU, config};
 use crate::step::{Step, Stop};
 
@@ -35,18 +34,19 @@ pub struct Route {
 impl Route {
     /// Prepares the lookup for a packet of `len` bytes at an interface.
     #[inline(always)]
-    pub fn ask(&mut self, ifindex: u32, src: &Ip, dst: &Ip, len: u16) -> &mut Self {
+    pub fn prepare_lookup(&mut self, ifindex: u32, src: &Ip, dst: &Ip, len: u16) -> &mut Self {
         let fib = &mut self.fib;
-        (
-            fib.ifindex,
-            fib.__bindgen_anon_1.tot_len,
-            fib.__bindgen_anon_2.flowinfo,
-        ) = (ifindex, len, 0);
-        (fib.l4_protocol, fib.sport, fib.dport) = (0, 0, 0);
+        fib.ifindex = ifindex;
+        fib.__bindgen_anon_1.tot_len = len;
+        fib.__bindgen_anon_2.flowinfo = 0;
+        fib.l4_protocol = 0;
+        fib.sport = 0;
+        fib.dport = 0;
+
         if dst.is_v4() {
             fib.family = AF_INET;
-            (fib.__bindgen_anon_3.ipv4_src, fib.__bindgen_anon_4.ipv4_dst) =
-                (src.v4().to_ne(), dst.v4().to_ne());
+            fib.__bindgen_anon_3.ipv4_src = src.v4().to_ne();
+            fib.__bindgen_anon_4.ipv4_dst = dst.v4().to_ne();
         } else {
             fib.family = AF_INET6;
             fib.__bindgen_anon_3.ipv6_src = src.words();
@@ -55,10 +55,10 @@ impl Route {
         self
     }
 
-    /// As [`Route::ask`], with all that `ip rule` and multipath routes select by. Linux routes
-    /// between DNAT and SNAT, so the source is that of `from`, and the destination that of `to`.
+    /// As [`Route::prepare_lookup`], with all that `ip rule` and multipath routes select by. Linux
+    /// routes between DNAT and SNAT, so the source is from `from`, and the destination from `to`.
     #[inline(always)]
-    pub fn ask_for(
+    pub fn prepare_flow_lookup(
         &mut self,
         ifindex: u32,
         ip: &IpHeader,
@@ -66,22 +66,26 @@ impl Route {
         to: &Tuple,
         len: u16,
     ) -> &mut Self {
-        let fib = &mut self.ask(ifindex, &from.src, &to.dst, len).fib;
-        (fib.l4_protocol, fib.__bindgen_anon_2.flowinfo) = (ip.proto, ip.flow_info());
+        let fib = &mut self.prepare_lookup(ifindex, &from.src, &to.dst, len).fib;
+        fib.l4_protocol = ip.proto;
+        fib.__bindgen_anon_2.flowinfo = ip.flow_info();
+
+        // The tuple of an echo has its identifier as a port, which routes do not see.
         if !matches!(ip.proto, PROTO_ICMP | PROTO_ICMPV6) {
-            (fib.sport, fib.dport) = (from.src_port.to_ne() as u16, to.dst_port.to_ne() as u16);
+            fib.sport = from.src_port.to_ne() as u16;
+            fib.dport = to.dst_port.to_ne() as u16;
         }
         self
     }
 
-    /// Looks up the route to `dst` and its neighbour. `ctx` is the program's context.
+    /// Looks up the route to `dst` and its neighbor.
     #[inline(always)]
-    pub fn find_with_neighbour(&mut self, ctx: *mut c_void, dst: &Ip, flags: u32) -> bool {
+    pub fn find_with_neighbor(&mut self, packet: impl AnyPacket, dst: &Ip, flags: u32) -> bool {
         // SAFETY: all members of the union are integers, and the length is that of the struct.
         let len = unsafe {
             let len = self.fib.__bindgen_anon_1.tot_len;
             self.result = helpers::bpf_fib_lookup(
-                ctx,
+                packet.as_ptr(),
                 &raw mut self.fib,
                 size_of::<bpf_fib_lookup>() as i32,
                 flags,
@@ -94,10 +98,10 @@ impl Route {
         self.result == 0
     }
 
-    /// Looks up the route to `dst`. The kernel resolves the neighbour when it sends the packet.
+    /// Looks up the route to `dst`. The kernel resolves the neighbor when it sends the packet.
     #[inline(always)]
-    pub fn find(&mut self, skb: Skb, dst: &Ip, flags: u32) -> bool {
-        find_route(skb, self, dst, flags)
+    pub fn find(&mut self, packet: impl AnyPacket, dst: &Ip, flags: u32) -> bool {
+        find_route(packet, self, dst, flags)
     }
 
     #[inline(always)]
@@ -136,8 +140,8 @@ impl Route {
     /// Fails the lookup, because the packet exceeds an MTU.
     #[inline(always)]
     pub const fn exceed(&mut self, mtu: u16) {
-        (self.fib.__bindgen_anon_1.mtu_result, self.result) =
-            (mtu, BPF_FIB_LKUP_RET_FRAG_NEEDED as i32);
+        self.fib.__bindgen_anon_1.mtu_result = mtu;
+        self.result = BPF_FIB_LKUP_RET_FRAG_NEEDED as i32;
     }
 
     /// The route's MTU if the packet exceeds it; otherwise 0.
@@ -151,7 +155,7 @@ impl Route {
         }
     }
 
-    /// The gateway, or the destination if that is a neighbour.
+    /// The gateway, or the destination if that is a neighbor.
     #[inline(always)]
     pub fn next_hop(&self) -> Ip {
         // SAFETY: all members are integers.
@@ -175,8 +179,8 @@ impl Route {
         // SAFETY: both structs are made of integers, and the length is correct.
         unsafe {
             let mut next: bpf_redir_neigh = core::mem::zeroed();
-            (next.nh_family, next.__bindgen_anon_1.ipv6_nh) =
-                (self.fib.family.into(), self.fib.__bindgen_anon_4.ipv6_dst);
+            next.nh_family = self.fib.family.into();
+            next.__bindgen_anon_1.ipv6_nh = self.fib.__bindgen_anon_4.ipv6_dst;
             bpf_redirect_neigh(
                 self.fib.ifindex,
                 &raw mut next,
@@ -206,11 +210,11 @@ pub fn redirect_unrouted(ifindex: u32) -> Step {
 }
 
 #[global]
-fn find_route(skb: Skb, route: &mut Route, dst: &Ip, flags: u32) -> bool {
-    route.find_with_neighbour(skb.raw().cast(), dst, flags | BPF_FIB_LOOKUP_SKIP_NEIGH);
+fn find_route(packet: impl AnyPacket, route: &mut Route, dst: &Ip, flags: u32) -> bool {
+    route.find_with_neighbor(packet, dst, flags | BPF_FIB_LOOKUP_SKIP_NEIGH);
     // A kernel without that flag loads the program, and fails the call.
     if route.result == EINVAL {
-        route.find_with_neighbour(skb.raw().cast(), dst, flags);
+        route.find_with_neighbor(packet, dst, flags);
     }
     route.is_found()
 }

@@ -3,6 +3,7 @@
 use aya_ebpf::bindings::{
     __sk_buff, BPF_F_INGRESS, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM,
 };
+use aya_ebpf::cty::c_void;
 use aya_ebpf::helpers::{
     bpf_check_mtu, bpf_get_socket_cookie, bpf_redirect, bpf_redirect_peer, bpf_skb_change_tail,
     bpf_skb_load_bytes, bpf_skb_store_bytes,
@@ -11,6 +12,7 @@ use aya_ebpf::programs::TcContext;
 use skep_abi::{Be16, PROTO_TCP};
 use skep_logic::{ETH_LEN, IpHeader, Malformed, Packet, PacketMut};
 
+use crate::kernel::packet::AnyPacket;
 use crate::step::{Step, Stop};
 
 /// `TC_ACT_UNSPEC`: on to the next program, with tcx and with clsact.
@@ -55,10 +57,6 @@ macro_rules! fields {
 
 impl Skb {
     fields! {
-        /// Bytes of the frame.
-        len,
-        /// The interface of the hook.
-        ifindex,
         /// The interface that the packet came in by; 0 if the host itself sends it.
         ingress_ifindex,
         /// Bytes of a segment's payload; 0 for a single packet.
@@ -102,23 +100,6 @@ impl Skb {
         self.ctx().set_mark(mark);
     }
 
-    /// The kernel's unique number for the sending socket, if that is bound to `src_port`; otherwise
-    /// 0. A forwarded packet has no socket, and a tunnel's packet has that of its payload.
-    #[inline(always)]
-    pub fn socket_cookie(self, src_port: Be16) -> u64 {
-        // SAFETY: the context, and its socket if there is one, are valid for the whole program.
-        unsafe {
-            let socket = (&raw const (*self.0).__bindgen_anon_2.sk).read_volatile();
-            let is_bound = !socket.is_null()
-                && (&raw const (*socket).src_port).read_volatile() == src_port.get().into();
-            if is_bound {
-                bpf_get_socket_cookie(self.0.cast())
-            } else {
-                0
-            }
-        }
-    }
-
     /// Whether the host itself sends the packet, and does not forward it.
     #[inline(always)]
     pub fn is_from_host(self) -> bool {
@@ -145,17 +126,6 @@ impl Skb {
     pub fn set_wait_expired(self) {
         // SAFETY: the context is valid for the whole program.
         unsafe { (&raw mut (*self.0).tc_index).write_volatile(WAKE_TIMED_OUT) };
-    }
-
-    #[inline(always)]
-    pub fn is_wait_expired(self) -> bool {
-        self.tc_index() == WAKE_TIMED_OUT
-    }
-
-    /// Whether the frame belongs to a VLAN interface above this one. Both interfaces' hooks see it.
-    #[inline(always)]
-    pub fn is_of_vlan(self) -> bool {
-        self.vlan_present() != 0 && self.vlan_tci() & 0x0fff != 0
     }
 
     /// Whether the frame has another MAC address, such as that of a macvlan interface above.
@@ -192,6 +162,14 @@ impl Skb {
                 flags.into(),
             )
         })
+    }
+
+    /// Exchanges the source and the destination MAC address.
+    #[inline(always)]
+    pub fn swap_macs(self) -> Result<(), Malformed> {
+        let source: [u8; 6] = self.load(6).ok_or(Malformed)?;
+        let destination = self.load(0).ok_or(Malformed)?;
+        self.store(0, &[source, destination], false)
     }
 
     /// Cuts the frame, or pads it with zeros.
@@ -231,6 +209,57 @@ impl Skb {
             0
         } else {
             mtu as u16
+        }
+    }
+}
+
+impl AnyPacket for Skb {
+    type Context = __sk_buff;
+
+    #[inline(always)]
+    fn is_xdp(self) -> bool {
+        false
+    }
+
+    #[inline(always)]
+    fn as_ptr(self) -> *mut c_void {
+        self.0.cast()
+    }
+
+    #[inline(always)]
+    fn len(self) -> u32 {
+        // SAFETY: the context is valid for the whole program.
+        unsafe { (&raw const (*self.0).len).read_volatile() }
+    }
+
+    #[inline(always)]
+    fn ifindex(self) -> u32 {
+        // SAFETY: as above.
+        unsafe { (&raw const (*self.0).ifindex).read_volatile() }
+    }
+
+    #[inline(always)]
+    fn is_vlan_tagged(self) -> bool {
+        self.vlan_present() != 0 && self.vlan_tci() & 0x0fff != 0
+    }
+
+    #[inline(always)]
+    fn is_wait_expired(self) -> bool {
+        self.tc_index() == WAKE_TIMED_OUT
+    }
+
+    #[inline(always)]
+    fn socket_cookie(self, src_port: Be16) -> u64 {
+        // SAFETY: the context, and its socket if there is one, are valid for the whole program.
+        unsafe {
+            let socket = (&raw const (*self.0).__bindgen_anon_2.sk).read_volatile();
+            let is_bound = !socket.is_null()
+                && (&raw const (*socket).src_port).read_volatile() == src_port.get().into();
+            if is_bound {
+                bpf_get_socket_cookie(self.0.cast())
+            } else {
+                0
+            }
         }
     }
 }

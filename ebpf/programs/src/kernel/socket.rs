@@ -8,7 +8,7 @@ use skep_abi::{Be16, PROTO_TCP, PROTO_UDP, SockOrigin, Tuple};
 use skep_global::global;
 
 use crate::kernel::memory::{field, is_readable};
-use crate::kernel::skb::Skb;
+use crate::kernel::packet::AnyPacket;
 use crate::maps::{KERNEL_LAYOUT, SOCK_ORIGIN};
 
 /// The state of a listening socket.
@@ -19,17 +19,22 @@ pub const NODE_NETNS: u32 = u32::MAX;
 /// State of the socket that gets packets with this tuple; 0 if there is none. `netns` is
 /// [`skep_abi::Endpoint::netns`] or [`NODE_NETNS`].
 #[global]
-pub fn socket_state(skb: Skb, netns: u32, tuple: &Tuple) -> u32 {
-    with_socket(skb, netns, tuple, |_, state| state)
+pub fn socket_state(packet: impl AnyPacket, netns: u32, tuple: &Tuple) -> u32 {
+    with_socket(packet, netns, tuple, |_, state| state)
 }
 
 /// Whether the listener for this tuple has a full accept queue. `scratch` must not be on the stack.
 #[global]
-pub fn is_accept_queue_full(skb: Skb, netns: u32, tuple: &Tuple, scratch: &mut u64) -> bool {
+pub fn is_accept_queue_full(
+    packet: impl AnyPacket,
+    netns: u32,
+    tuple: &Tuple,
+    scratch: &mut u64,
+) -> bool {
     let Some(layout) = KERNEL_LAYOUT.get(0).filter(|_| is_readable()) else {
         return false;
     };
-    with_socket(skb, netns, tuple, |socket, state| {
+    with_socket(packet, netns, tuple, |socket, state| {
         // SAFETY: the reference is valid. The verifier allows no arithmetic on the pointer, but
         // takes what is read from a map for a number.
         let address = unsafe {
@@ -46,8 +51,8 @@ pub fn is_accept_queue_full(skb: Skb, netns: u32, tuple: &Tuple, scratch: &mut u
 /// Sets the destination of `call` to what the host's socket for the tuple `reply` has called.
 /// `false` if there is no such socket, or its latest translation has another peer.
 #[global]
-pub fn find_called_address(skb: Skb, reply: &Tuple, call: &mut Tuple) -> bool {
-    with_socket(skb, NODE_NETNS, reply, |socket, _| {
+pub fn find_called_address(packet: impl AnyPacket, reply: &Tuple, call: &mut Tuple) -> bool {
+    with_socket(packet, NODE_NETNS, reply, |socket, _| {
         let storage = (&raw const SOCK_ORIGIN).cast_mut().cast();
         let none = core::ptr::null_mut();
         // SAFETY: the socket is referenced, and its storage is freed only after this program.
@@ -67,7 +72,7 @@ pub fn find_called_address(skb: Skb, reply: &Tuple, call: &mut Tuple) -> bool {
 /// Calls `read` with the socket for a tuple and its state, if there is one.
 #[inline(always)]
 fn with_socket<T: Default>(
-    skb: Skb,
+    packet: impl AnyPacket,
     netns: u32,
     tuple: &Tuple,
     read: impl FnOnce(*mut bpf_sock, u32) -> T,
@@ -83,7 +88,7 @@ fn with_socket<T: Default>(
     } else {
         ((&raw const *tuple).cast(), 36)
     };
-    let ctx = skb.raw().cast();
+    let ctx = packet.as_ptr();
     let key = key.cast_mut().cast();
     let netns = netns.wrapping_sub(1).into();
     // SAFETY: the helpers only read the key. The socket is released after it was read.
@@ -112,14 +117,14 @@ fn with_socket<T: Default>(
 
 /// Whether a TCP connection gets packets with this tuple.
 #[inline(always)]
-pub fn is_connected(skb: Skb, netns: u32, tuple: &Tuple) -> bool {
-    !matches!(socket_state(skb, netns, tuple), 0 | TCP_LISTEN)
+pub fn is_connected(packet: impl AnyPacket, netns: u32, tuple: &Tuple) -> bool {
+    !matches!(socket_state(packet, netns, tuple), 0 | TCP_LISTEN)
 }
 
 /// Whether a TCP socket listens at the destination of this tuple, whose source port is cleared.
 #[inline(always)]
-pub fn has_listener(skb: Skb, netns: u32, tuple: &mut Tuple) -> bool {
+pub fn has_listener(packet: impl AnyPacket, netns: u32, tuple: &mut Tuple) -> bool {
     // No connection has this port.
     tuple.src_port = Be16::new(0);
-    socket_state(skb, netns, tuple) == TCP_LISTEN
+    socket_state(packet, netns, tuple) == TCP_LISTEN
 }

@@ -30,7 +30,8 @@ pub fn encapsulate(skb: Skb, node: &Ip) -> Step {
     let config = config().ok_or(Malformed)?;
     // SAFETY: the struct is made of integers, so zeros are valid.
     let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
-    (key.tunnel_id, key.tunnel_ttl) = (config.vni, TTL);
+    key.tunnel_id = config.vni;
+    key.tunnel_ttl = TTL;
     // The receiver knows this node by the address in its Node, whichever route the packet
     // takes.
     let flags = if node.is_v4() {

@@ -9,7 +9,7 @@ use skep_global::global;
 use skep_logic::{TCP_SYN, Transport, is_wanted};
 
 use crate::context::Context;
-use crate::kernel::skb::Skb;
+use crate::kernel::packet::AnyPacket;
 use crate::kernel::{coarse_ns, now_ns};
 use crate::maps::{FLOW_EVENTS, WATCHES, count, is_on};
 use crate::observe::history::keep_event;
@@ -17,8 +17,8 @@ use crate::observe::history::keep_event;
 /// Counts a decision about a packet. Watchers that trace its connection get it, if the connection
 /// begins with the packet.
 #[inline(always)]
-pub fn note_decision(skb: Skb, cx: &mut Context, decision: Metric) {
-    cx.count(skb, decision);
+pub fn note_decision(packet: impl AnyPacket, cx: &mut Context, decision: Metric) {
+    cx.count(packet, decision);
     if cx.is_on(ConfigFlags::FOLLOWED)
         && cx.flow.transport == Transport::Ports
         && (cx.ip.proto != PROTO_TCP || cx.flow.tcp_flags & TCP_SYN != 0)
@@ -43,11 +43,14 @@ pub fn report_packet(cx: &mut Context, verdict: FlowVerdict, reason: u32) {
         ..FlowEvent::default()
     };
     if cx.flow.transport == Transport::Ports {
-        (event.src_port, event.dst_port) = (tuple.src_port, tuple.dst_port);
+        event.src_port = tuple.src_port;
+        event.dst_port = tuple.dst_port;
     }
     if verdict == FlowVerdict::FORWARDED {
-        (event.dst, event.dst_port) = (entry.to.dst, entry.to.dst_port);
-        (event.service, event.service_port) = (entry.service, tuple.dst_port);
+        event.dst = entry.to.dst;
+        event.dst_port = entry.to.dst_port;
+        event.service = entry.service;
+        event.service_port = tuple.dst_port;
     }
     report_and_keep(event);
 }

@@ -8,11 +8,11 @@ use skep_abi::{
     REASON_RESET, Tuple,
 };
 use skep_global::global;
-use skep_logic::{Packet as _, TCP_ACK, TCP_RST, Transport};
+use skep_logic::{TCP_ACK, TCP_RST, Transport};
 
 use crate::context::Context;
 use crate::kernel::now_ns;
-use crate::kernel::skb::Skb;
+use crate::kernel::packet::AnyPacket;
 use crate::kernel::socket::is_accept_queue_full;
 use crate::maps::{KERNEL_DROPS, count, is_on};
 use crate::observe::event::{report, report_and_keep};
@@ -32,17 +32,17 @@ static DROP_RATES: PerCpuArray<[u32; 2], RATE_ROWS> = PerCpuArray::new();
 
 /// Reports the reply of a Service's backend, before its translation, if it is a refusal.
 #[inline(always)]
-pub fn note_reply(skb: Skb, cx: &mut Context) {
+pub fn note_reply(packet: impl AnyPacket, cx: &mut Context) {
     if (cx.flow.tcp_flags & TCP_RST != 0 || cx.flow.transport == Transport::Error)
         && cx.conn.is(CtKind::SERVICE)
     {
-        report_refusal(skb, cx);
+        report_refusal(packet, cx);
     }
 }
 
 #[global]
-fn report_refusal(skb: Skb, cx: &mut Context) {
-    let Some([kind, code, _, _, seq @ ..]) = skb.load::<8>(cx.ip.l4) else {
+fn report_refusal(packet: impl AnyPacket, cx: &mut Context) {
+    let Some([kind, code, _, _, seq @ ..]) = packet.load::<8>(cx.ip.l4) else {
         return;
     };
     let reason = match (cx.flow.transport, cx.ip.v4, kind, code) {
@@ -76,13 +76,13 @@ fn report_refusal(skb: Skb, cx: &mut Context) {
 /// Reports a SYN for a local pod whose accept queue is full. The kernel frees such a SYN like an
 /// accepted one. The socket is only looked up after a SYN has gone unanswered.
 #[inline(always)]
-pub fn note_delivery(skb: Skb, cx: &mut Context) {
+pub fn note_delivery(packet: impl AnyPacket, cx: &mut Context) {
     if cx.flow.is_syn() {
         let row = &mut cx.listeners[hash(&cx.flow.tuple.dst, cx.flow.tuple.dst_port)];
         if *row == 0 {
             *row = UNANSWERED
         } else {
-            check_listener(skb, cx)
+            check_listener(packet, cx)
         }
     }
 }
@@ -94,7 +94,7 @@ pub fn note_accepted(cx: &mut Context) {
 }
 
 #[global]
-fn check_listener(skb: Skb, cx: &mut Context) {
+fn check_listener(packet: impl AnyPacket, cx: &mut Context) {
     let row = &mut cx.listeners[hash(&cx.flow.tuple.dst, cx.flow.tuple.dst_port)];
     *row = UNANSWERED
         | if *row & UNANSWERED != 0 {
@@ -104,7 +104,12 @@ fn check_listener(skb: Skb, cx: &mut Context) {
         };
     if cx.ip.proto == PROTO_TCP
         && cx.dst.netns != 0
-        && is_accept_queue_full(skb, cx.dst.netns, &cx.flow.tuple, &mut cx.socket)
+        && is_accept_queue_full(
+            packet,
+            cx.dst.netns,
+            &cx.flow.tuple,
+            &mut cx.listener_address,
+        )
     {
         let Tuple {
             src,
@@ -132,7 +137,7 @@ fn check_listener(skb: Skb, cx: &mut Context) {
             &mut cx.event,
             &cx.ip.dst,
             KERNEL_LISTEN_OVERFLOW.into(),
-            skb.len(),
+            packet.len(),
         );
     }
 }
@@ -147,7 +152,8 @@ pub fn note_kernel_drop(event: &mut FlowEvent, owner: &Ip, row: u32, bytes: u32)
             (*counter).bytes += u64::from(bytes);
         }
     }
-    (event.verdict, event.reason) = (FlowVerdict::DROPPED, REASON_KERNEL + row);
+    event.verdict = FlowVerdict::DROPPED;
+    event.reason = REASON_KERNEL + row;
     // Tracing programs may not read the coarse clock.
     let now_ns = now_ns();
     keep_event(event, owner, now_ns);

@@ -67,7 +67,9 @@ fn keep_flow(tuple: &Tuple) {
         return;
     }
     if !is_tcp {
-        (key.src, key.dst, key.port) = (tuple.src, tuple.dst, tuple.dst_port);
+        key.src = tuple.src;
+        key.dst = tuple.dst;
+        key.port = tuple.dst_port;
         if refresh(&key, 0, now_ns) {
             return;
         }
@@ -113,7 +115,8 @@ fn refresh(key: &RecentKey, more: u32, now_ns: u64) -> bool {
     let recent = unsafe { &mut *recent };
     // Datagrams rarely write, so that CPUs do not contend for the cache line.
     if more != 0 || recent.time_ns != now_ns {
-        (recent.time_ns, recent.count) = (now_ns, recent.count.saturating_add(more));
+        recent.time_ns = now_ns;
+        recent.count = recent.count.saturating_add(more);
     }
     true
 }

@@ -1,17 +1,14 @@
 //! Traffic accounting (ADR 344). A connection's bytes are in its client's socket or in `CT_BYTES`
 //! while it is open, and move to `TRAFFIC` when it ends.
 
-use aya_ebpf::bindings::BPF_NOEXIST;
-use skep_abi::{
-    ConfigFlags, CtEntry, CtEntryFlags, CtKind, Metric, OWNER_OUTSIDE, PROTO_TCP, TrafficBytes,
-    TrafficKey,
-};
+use skep_abi::{ConfigFlags, CtEntryFlags, CtKind, OWNER_OUTSIDE, PROTO_TCP};
 use skep_global::global;
-use skep_logic::{Packet, Part, Transport};
+use skep_logic::{Part, Transport};
 
 use crate::context::Context;
 use crate::kernel::atomic_add_u64;
-use crate::maps::{CONNTRACK, CT_BYTES, TRAFFIC, count};
+use crate::kernel::packet::AnyPacket;
+use crate::maps::CT_BYTES;
 
 /// The header of UDP and ICMP.
 const DATAGRAM_HEADER_LEN: u32 = 8;
@@ -33,8 +30,8 @@ pub fn choose_metering(cx: &mut Context) {
 }
 
 /// Counts the payload of a packet that is being translated, which happens once on a node.
-#[inline(always)]
-pub fn meter_packet(packet: &impl Packet, frame_len: u32, cx: &Context) {
+#[global]
+pub fn meter_packet(packet: impl AnyPacket, cx: &Context) {
     let header_len = if cx.flow.has_data {
         packet
             .words(cx.ip.l4 + 12)
@@ -44,12 +41,14 @@ pub fn meter_packet(packet: &impl Packet, frame_len: u32, cx: &Context) {
     } else if cx.ip.proto != PROTO_TCP && cx.flow.transport != Transport::Error {
         DATAGRAM_HEADER_LEN
     } else {
+        // TCP segments without data and ICMP errors have no payload.
         return;
     };
     let Some(bytes) = CT_BYTES.get_ptr_mut(cx.conn.entry.row) else {
         return;
     };
     // Short frames are padded, and the IP header of BIG TCP has no length.
+    let frame_len = packet.len();
     let len = frame_len.saturating_sub(cx.ip.l4 as u32);
     let len = if frame_len > u16::MAX.into() {
         len
@@ -64,41 +63,5 @@ pub fn meter_packet(packet: &impl Packet, frame_len: u32, cx: &Context) {
             &raw mut (*bytes).sent
         };
         atomic_add_u64(counter, len.saturating_sub(header_len).into());
-    }
-}
-
-/// Moves the bytes of a connection whose row this CPU owns.
-#[global]
-pub fn settle_connection(entry: &CtEntry) {
-    let (Some(row), Some(bytes)) = (CONNTRACK.get(entry.row), CT_BYTES.get_ptr_mut(entry.row))
-    else {
-        return;
-    };
-    // SAFETY: the pointer is valid for the row, whose connection no packet finds any more.
-    let bytes = unsafe { &mut *bytes };
-    if bytes.sent | bytes.received != 0 {
-        add_traffic(&TrafficKey::of_connection(row, entry), bytes);
-        *bytes = TrafficBytes::default();
-    }
-}
-
-/// Adds the bytes of a connection that has ended.
-#[inline(always)]
-pub fn add_traffic(key: &TrafficKey, bytes: &TrafficBytes) {
-    let mut total = TRAFFIC.get_ptr_mut(key);
-    if total.is_none() {
-        if TRAFFIC.insert(key, bytes, BPF_NOEXIST.into()).is_ok() {
-            return;
-        }
-        // Another CPU may have added it meanwhile.
-        total = TRAFFIC.get_ptr_mut(key);
-    }
-    let Some(total) = total else {
-        return count(Metric::TrafficNotKept);
-    };
-    // SAFETY: the pointer is valid for the element.
-    unsafe {
-        atomic_add_u64(&raw mut (*total).sent, bytes.sent);
-        atomic_add_u64(&raw mut (*total).received, bytes.received);
     }
 }

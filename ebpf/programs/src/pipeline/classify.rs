@@ -1,24 +1,25 @@
 //! Stage 2: finds the pods at both ends, and validates the source address. Policies identify peers
 //! by that address.
 
-use skep_abi::{ConfigFlags, Metric, PROTO_ICMPV6, PROTO_UDP, RemoteFlags};
+use skep_abi::{ConfigFlags, Metric, PROTO_ICMPV6, PROTO_UDP, Remote, RemoteFlags};
 use skep_global::global;
 use skep_logic::{Malformed, Packet as _, Transport};
 
-use crate::context::Context;
+use crate::context::{Context, Destination};
+use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::skb::{Skb, mark};
 use crate::kernel::tunnel::{tunnel_peer, tunnel_port};
 use crate::maps::config;
-use crate::rare::fragment::is_release;
+use crate::slow_path::fragment::is_release;
 use crate::step::{Step, drop_if};
-use crate::table::address::{find_egress, find_endpoint, is_pods, remote, remote_flags};
+use crate::table::address::{find_egress, find_endpoint, is_pod_ip, remote, remote_flags};
 
 /// A packet from a pod must have that pod's addresses.
 #[inline(always)]
 pub fn from_pod(skb: Skb, cx: &mut Context) -> Step {
     drop_if(cx.ip.dst.is_multicast(), Metric::DropNotUnicast)?;
     // A redirect keeps the tag, so the pod would choose the VLAN on the external interface.
-    drop_if(skb.is_of_vlan(), Metric::DropMalformed)?;
+    drop_if(skb.is_vlan_tagged(), Metric::DropMalformed)?;
     find_endpoint(&cx.ip.src, &mut cx.src);
     let [start, end] = skb.words(6).ok_or(Malformed)?;
     let own = cx.src.macs();
@@ -32,29 +33,31 @@ pub fn from_pod(skb: Skb, cx: &mut Context) -> Step {
         cx.flow.transport == Transport::Error && cx.flow.tuple.src != cx.ip.src,
         Metric::DropMalformed,
     )?;
-    destination(cx, false);
+    destination(cx, Destination::Current);
     Ok(())
 }
 
 /// A packet on an external interface must not have an address of the node's pod CIDRs or, in
 /// tunnel mode, of any. With encryption, nodes too reach pods only through the tunnel.
 #[inline(always)]
-pub fn from_interface(skb: Skb, cx: &mut Context) -> Step {
+pub fn from_interface(cx: &mut Context, ifindex: u32) -> Step {
+    cx.return_ifindex = ifindex;
     find_endpoint(&cx.ip.dst, &mut cx.dst);
+
+    // With native routing, the pods of other nodes arrive here with their own addresses.
     let is_spoofed = if cx.overlay == 0 || cx.is_on(ConfigFlags::MIXED_ROUTING) {
-        is_of_local_pods(cx)
+        has_local_pod_source(cx)
     } else {
         let nodes = RemoteFlags::NODE.when(cx.is_on(ConfigFlags::ENCRYPTED) && cx.is_to_pod());
         // `skep net explain` cannot make outer headers, so it runs this for the tunnel too.
-        skb.ifindex() != cx.overlay
-            && remote_flags(&cx.ip.src).intersects(RemoteFlags::PODS | nodes)
+        ifindex != cx.overlay && remote_flags(&cx.ip.src).intersects(RemoteFlags::PODS | nodes)
     };
     drop_if(is_spoofed, Metric::DropPodSource)
 }
 
 /// A node learns its CIDRs from the API, so pods may be attached before.
 #[global]
-fn is_of_local_pods(cx: &mut Context) -> bool {
+fn has_local_pod_source(cx: &mut Context) -> bool {
     let is_in_cidr = config().and_then(|config| config.is_in_pod_cidr(&cx.ip.src, cx.ip.v4));
     is_in_cidr.unwrap_or_else(|| find_endpoint(&cx.ip.src, &mut cx.src))
 }
@@ -72,12 +75,12 @@ pub fn from_tunnel(skb: Skb, cx: &mut Context, is_ip: bool) -> Step {
         }
         // Other protocols have no use in the tunnel, and no source address to check.
         drop_if(!is_ip, Metric::DropTunnelSource)?;
-        drop_if(
-            tunnel_peer(skb, &mut cx.node) != config().ok_or(Malformed)?.vni,
-            Metric::DropTunnelId,
-        )?;
+        let vni = tunnel_peer(skb, &mut cx.tunnel_source);
+        drop_if(vni != config().ok_or(Malformed)?.vni, Metric::DropTunnelId)?;
         drop_if(!may_tunnel(cx), Metric::DropTunnelSource)?;
     }
+
+    cx.return_ifindex = skb.ifindex();
     find_endpoint(&cx.ip.dst, &mut cx.dst);
     // MAC addresses have no meaning inside the tunnel.
     Ok(skb.accept_any_mac()?)
@@ -85,13 +88,15 @@ pub fn from_tunnel(skb: Skb, cx: &mut Context, is_ip: bool) -> Step {
 
 #[global]
 fn may_tunnel(cx: &Context) -> bool {
-    match remote(&cx.ip.src).filter(|source| {
-        source
+    let has_node = |prefix: &&Remote| {
+        prefix
             .flags
             .intersects(RemoteFlags::PODS | RemoteFlags::NODE)
-    }) {
-        Some(source) if source.node == cx.node => true,
-        source => remote(&cx.node).is_some_and(|node| {
+    };
+    match remote(&cx.ip.src).filter(has_node) {
+        Some(source) if source.node == cx.tunnel_source => true,
+        // The node may have sent the outer packet from another of its addresses.
+        source => remote(&cx.tunnel_source).is_some_and(|node| {
             node.flags.contains(RemoteFlags::NODE)
                 && source.is_none_or(|source| source.id == node.id)
         }),
@@ -101,12 +106,12 @@ fn may_tunnel(cx: &Context) -> bool {
 /// Finds the local pod or the cluster prefix of the packet's destination, or of the one that its
 /// connection translates it to.
 #[global]
-pub fn destination(cx: &mut Context, is_translated: bool) {
-    let addr = if is_translated {
-        &cx.conn.entry.to.dst
-    } else {
-        &cx.ip.dst
+pub fn destination(cx: &mut Context, which: Destination) {
+    let addr = match which {
+        Destination::Current => &cx.ip.dst,
+        Destination::Translated => &cx.conn.entry.to.dst,
     };
+
     cx.remote = RemoteFlags::empty();
     if find_endpoint(addr, &mut cx.dst) {
         cx.remote = RemoteFlags::IN_CLUSTER | RemoteFlags::PODS;
@@ -148,7 +153,7 @@ pub fn guard_encryption(cx: &Context) -> Step {
     }
     let to = remote_flags(&cx.ip.dst);
     let is_exposed = if cx.is_from_pod() {
-        to.contains(RemoteFlags::NODE) || !is_pods(&cx.ip.src)
+        to.contains(RemoteFlags::NODE) || !is_pod_ip(&cx.ip.src)
     } else {
         has_tunnel_port(cx)
     };
@@ -161,14 +166,14 @@ pub fn guard_encryption(cx: &Context) -> Step {
 /// Checks a packet from another host that the host stack may forward.
 #[global]
 pub fn guard_transit(cx: &mut Context) -> Step {
-    // The stack would send a packet to an egress address back to the router. Neighbours ask by
+    // The stack would send a packet to an egress address back to the router. Neighbors ask by
     // ICMPv6.
     if find_egress(&cx.ip.dst, &mut cx.egress) && cx.egress.addr == cx.ip.dst {
         return drop_if(cx.ip.proto != PROTO_ICMPV6, Metric::DropNoRoute);
     }
     // A pod's packet that leaves through a node other than its gateway would keep its address.
     let leaves = cx.is_on(ConfigFlags::MASQUERADE)
-        && is_pods(&cx.ip.src)
+        && is_pod_ip(&cx.ip.src)
         && remote_flags(&cx.ip.dst).is_empty();
     drop_if(
         leaves && !find_egress(&cx.ip.src, &mut cx.egress),

@@ -1,10 +1,11 @@
-//! Stage 7: hands the packet over, as a router does: to a local pod, a neighbour or the tunnel.
+//! Stage 7: hands the packet over, as a router does: to a local pod, a neighbor or the tunnel.
 
 use skep_abi::{ConfigFlags, TUNNEL_MAC};
 use skep_global::global;
 use skep_logic::set_hops;
 
 use crate::context::Context;
+use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::skb::{Skb, mark, redirect_peer};
 use crate::kernel::tunnel::encapsulate;
 use crate::observe::failure::note_delivery;
@@ -19,11 +20,20 @@ pub fn to_pod(skb: Skb, cx: &mut Context) -> Step {
     redirect_peer(cx.dst.ifindex)
 }
 
+/// Delivers the packet to the pod that has sent it.
+#[inline(always)]
+pub fn to_sender(skb: Skb) -> Step {
+    skb.swap_macs()?;
+    redirect_peer(skb.ifindex())
+}
+
 /// Sends the packet by `cx.route`. With `is_decided`, that leads to `host_egress`, which may skip
 /// it.
 #[inline(always)]
 pub fn to_next_hop(skb: Skb, cx: &mut Context, is_decided: bool) -> Step {
     hop(skb, cx)?;
+
+    // With encryption, `host_egress` must check every packet.
     if is_decided && !cx.is_on(ConfigFlags::ENCRYPTED) {
         skb.set_mark(mark::DECIDED);
     }

@@ -6,10 +6,10 @@ use skep_logic::{Flow, IpHeader, Part, Transport};
 
 use crate::context::Context;
 use crate::kernel::skb::Skb;
-use crate::rare::fragment::{is_release, release_fragment, share_ports};
+use crate::slow_path::fragment::{is_release, release_fragment, request_release, share_ports};
 use crate::step::{Step, Stop};
 
-/// Reads the packet's headers into its context. `false` if it is not IP.
+/// Reads the packet's headers into its context. Returns `false` if it is not IP.
 #[inline(always)]
 pub fn headers(skb: Skb, cx: &mut Context) -> Result<bool, Stop> {
     match parse_headers(skb, &mut cx.ip, &mut cx.flow) {
@@ -20,13 +20,26 @@ pub fn headers(skb: Skb, cx: &mut Context) -> Result<bool, Stop> {
 
 /// Completes the flow of a fragment. Only call it once the source address is validated.
 #[inline(always)]
-pub fn fragment(skb: Skb, cx: &mut Context) -> Step {
+pub fn fragment(cx: &mut Context) {
     if cx.ip.part != Part::Whole {
-        if cx.is_inbound() && is_release(skb) {
-            release_fragment(skb, &cx.ip)?;
-            headers(skb, cx)?;
-        }
-        share_ports(skb, cx);
+        share_ports(cx);
+    }
+}
+
+/// As [`fragment`], for a hook that holds fragments until their first one has arrived.
+#[inline(always)]
+pub fn reordered_fragment(skb: Skb, cx: &mut Context) -> Step {
+    if cx.ip.part == Part::Whole {
+        return Ok(());
+    }
+    if is_release(skb) {
+        release_fragment(skb, &cx.ip)?;
+        headers(skb, cx)?;
+    }
+
+    share_ports(cx);
+    if cx.ip.part == Part::First {
+        request_release(skb, &cx.ip, 0);
     }
     Ok(())
 }
@@ -36,20 +49,23 @@ pub fn fragment(skb: Skb, cx: &mut Context) -> Step {
 pub fn parse_headers(skb: Skb, ip: &mut IpHeader, flow: &mut Flow) -> Step {
     let is_ip = ip.read(&skb);
     if is_ip != Ok(true) {
-        (*ip, flow.transport) = (IpHeader::default(), Transport::Truncated);
+        // A drop event must not show the previous packet's addresses.
+        *ip = IpHeader::default();
+        flow.transport = Transport::Truncated;
         return Err(if is_ip.is_ok() {
             Stop::PASS
         } else {
             Metric::DropMalformed.into()
         });
     }
+
     if !flow.read(&skb, ip) {
-        parse_rare(skb, ip, flow);
+        parse_uncommon(skb, ip, flow);
     }
     Ok(())
 }
 
 #[global]
-fn parse_rare(skb: Skb, ip: &IpHeader, flow: &mut Flow) {
-    flow.read_rare(&skb, ip);
+fn parse_uncommon(skb: Skb, ip: &IpHeader, flow: &mut Flow) {
+    flow.read_uncommon(&skb, ip);
 }

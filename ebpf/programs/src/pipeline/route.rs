@@ -1,34 +1,33 @@
 //! Stage 6: finds the way to another host, by the host's routes but past its stack (ADR 84).
 
-use aya_ebpf::bindings::{BPF_FIB_LOOKUP_DIRECT, BPF_FIB_LOOKUP_OUTPUT, BPF_FIB_LOOKUP_SRC};
+use aya_ebpf::bindings::{BPF_FIB_LOOKUP_DIRECT, BPF_FIB_LOOKUP_OUTPUT};
 use skep_abi::{ConfigFlags, Ip, Ip4, Metric, RemoteFlags};
 use skep_global::global;
-use skep_logic::{Transport, set_hops};
+use skep_logic::{Transport, copy, set_hops};
 
-use crate::context::Context;
+use crate::context::{Context, Destination};
 use crate::kernel::fib::{ANY_LEN, redirect_unrouted};
+use crate::kernel::packet::AnyPacket;
 use crate::kernel::skb::Skb;
-use crate::maps::{INTERFACES, SealedMap as _};
+use crate::nexthop::{DSR_HOPS, find_via};
 use crate::observe::event::note_decision;
-use crate::pipeline::deliver;
-use crate::rare::split::is_splittable;
+use crate::pipeline::{classify, deliver};
+use crate::slow_path::split::is_splittable;
 use crate::step::{Step, Stop, drop_if};
-use crate::table::address::{find_egress, find_interface, is_secondary, remote};
-
-/// The TTL that marks a packet as forwarded for direct server return. No other node forwards it
-/// again, even if their tables differ (ADR 277).
-const DSR_HOPS: u8 = 255;
+use crate::table::address::{find_egress, find_interface, is_secondary, is_uplink};
 
 /// Forwards the packet to another node, or out of the cluster. The host stack gets the packet, and
 /// answers it, if it is too large, or has no route through an external interface.
 #[global]
 pub fn route_packet(skb: Skb, cx: &mut Context) -> Step {
+    // The administrator's routes may divert packets for pods. A node's address has no route into
+    // the tunnel to compare with.
     if cx.remote.contains(RemoteFlags::TUNNEL)
         && (!cx.remote.contains(RemoteFlags::PODS) || leads_to(skb, cx, cx.overlay))
     {
         tunnel(skb, cx)?;
     } else if find(skb, cx) {
-        let is_uplink = INTERFACES.contains(cx.route.fib.ifindex);
+        let is_uplink = is_uplink(cx.route.fib.ifindex);
         let leaves = cx.is_from_pod() && cx.remote.is_empty();
         // The host's netfilter rules for a secondary interface must see the packets of pods.
         if (is_uplink && !(cx.is_from_pod() && is_secondary(cx.route.fib.ifindex)))
@@ -38,7 +37,7 @@ pub fn route_packet(skb: Skb, cx: &mut Context) -> Step {
             if leaves && cx.is_on(ConfigFlags::EGRESS) && !cx.conn.is_reply() {
                 route_to_gateway(skb, cx)?;
             }
-            // The kernel reports a dead neighbour only if it has routed the packet itself.
+            // The kernel reports a dead neighbor only if it has routed the packet itself.
             if leaves
                 && cx.flow.opens
                 && !cx.is_on(ConfigFlags::CUSTOM_ROUTING)
@@ -62,15 +61,15 @@ pub fn find(skb: Skb, cx: &mut Context) -> bool {
 }
 
 #[global]
-fn find_as_linux(skb: Skb, cx: &mut Context, len: u16) -> bool {
+fn find_as_linux(packet: impl AnyPacket, cx: &mut Context, len: u16) -> bool {
     let from = if cx.is_rewritten {
         &cx.arrived
     } else {
         &cx.flow.tuple
     };
     cx.route
-        .ask_for(skb.ifindex(), &cx.ip, from, &cx.flow.tuple, len)
-        .find(skb, &cx.ip.dst, 0)
+        .prepare_flow_lookup(packet.ifindex(), &cx.ip, from, &cx.flow.tuple, len)
+        .find(packet, &cx.ip.dst, 0)
 }
 
 /// Delivers the packet to its local pod. If the routes lead elsewhere, the host stack gets it.
@@ -91,7 +90,7 @@ fn leads_to(skb: Skb, cx: &mut Context, ifindex: u32) -> bool {
 
 #[global]
 fn is_route_unchanged(skb: Skb, cx: &mut Context, ifindex: u32) -> bool {
-    let len = if cx.is_rewritten || !cx.ip.unfragmented {
+    let len = if cx.is_rewritten || !cx.ip.dont_fragment {
         ANY_LEN
     } else {
         skb.packet_len(&cx.ip)
@@ -99,44 +98,9 @@ fn is_route_unchanged(skb: Skb, cx: &mut Context, ifindex: u32) -> bool {
     if find_as_linux(skb, cx, len) {
         cx.route.fib.ifindex == ifindex
     } else {
+        // Skep's own route into the tunnel has an encapsulation, which fails the lookup.
         cx.route.is_encapsulated()
     }
-}
-
-/// Finds the address from which the host would send to `cx.conn.entry.to`, by the route of the
-/// packet, and puts it into `cx.egress`. `out` is the outgoing interface, or 0 if that is unknown.
-#[global]
-pub fn find_source(skb: Skb, cx: &mut Context, out: u32) -> bool {
-    let to = &cx.conn.entry.to;
-    let route = &mut cx.route;
-    let v4 = cx.ip.v4;
-    let from = if cx.src.ifindex == 0 {
-        skb.ifindex()
-    } else {
-        cx.src.ifindex
-    };
-    if route
-        .ask_for(from, &cx.ip, &cx.flow.tuple, to, ANY_LEN)
-        .find(skb, &to.dst, BPF_FIB_LOOKUP_SRC)
-        && (out == 0 || out == route.fib.ifindex)
-    {
-        cx.egress.addr = route.source(v4);
-        let is_link_local = cx.egress.addr.0[0] == 0xfe;
-        if !is_link_local && cx.egress.addr != to.dst.any() {
-            return true;
-        }
-    }
-    // The kernel lacks the flag, or the host stack has taken another route.
-    let is_routed = out == 0
-        && route
-            .ask(from, &cx.ip.src, &to.dst, ANY_LEN)
-            .find(skb, &to.dst, 0);
-    let is_found = find_interface(
-        if is_routed { route.fib.ifindex } else { out },
-        &mut cx.interface,
-    );
-    cx.egress.addr = cx.interface.addr(v4);
-    is_found && !cx.egress.addr.is_none()
 }
 
 /// Forwards a packet that has the node's address as its source.
@@ -150,7 +114,7 @@ pub fn route_to_backend(skb: Skb, cx: &mut Context) -> Step {
 #[global]
 pub fn route_to_client(skb: Skb, cx: &mut Context) -> Step {
     let ifindex = cx.conn.entry.ifindex;
-    let len = if cx.ip.unfragmented {
+    let len = if cx.ip.dont_fragment {
         skb.packet_len(&cx.ip)
     } else {
         ANY_LEN
@@ -177,44 +141,55 @@ pub fn route_to_client(skb: Skb, cx: &mut Context) -> Step {
     }
 }
 
+/// Whether the host stack would send a packet back to where it came from, or to a default router.
+#[global]
+pub fn leads_back(packet: impl AnyPacket, cx: &mut Context) -> bool {
+    let ifindex = packet.ifindex();
+    cx.route
+        .prepare_lookup(ifindex, &cx.ip.src, &cx.ip.dst, ANY_LEN);
+    cx.route.find(packet, &cx.ip.dst, 0)
+        && (cx.route.fib.ifindex == ifindex
+            || !(is_secondary(ifindex) || has_own_route(packet, cx)))
+}
+
 /// Whether a route or a rule treats the packet otherwise than a default route of the main table.
 #[global]
-pub fn has_own_route(skb: Skb, cx: &mut Context) -> bool {
-    if !find_as_linux(skb, cx, ANY_LEN) {
+fn has_own_route(packet: impl AnyPacket, cx: &mut Context) -> bool {
+    if !find_as_linux(packet, cx, ANY_LEN) {
         // The kernel reports some rules that reject as a missing route.
         return !cx.route.is_local()
             || cx
                 .route
-                .ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN)
-                .find(skb, &cx.ip.dst, BPF_FIB_LOOKUP_DIRECT);
+                .prepare_lookup(packet.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN)
+                .find(packet, &cx.ip.dst, BPF_FIB_LOOKUP_DIRECT);
     }
     let ifindex = cx.route.fib.ifindex;
     // Only a default route leads to these reserved addresses (RFC 1112, RFC 4291).
-    cx.key.dst = if cx.ip.v4 {
+    let reserved = if cx.ip.v4 {
         Ip::from_v4(Ip4([240, 255, 0, 1]))
     } else {
         Ip::from_words([0x40, 0, 0, 1])
     };
-    cx.key.src = cx.route.next_hop();
+    let gateway = cx.route.next_hop();
     // Of several next hops, this finds the one on the interface.
     let flags = BPF_FIB_LOOKUP_DIRECT | BPF_FIB_LOOKUP_OUTPUT;
     !(cx.route
-        .ask(ifindex, &cx.ip.src, &cx.key.dst, ANY_LEN)
-        .find(skb, &cx.key.dst, flags)
+        .prepare_lookup(ifindex, &cx.ip.src, &reserved, ANY_LEN)
+        .find(packet, &reserved, flags)
         && cx.route.fib.ifindex == ifindex
-        && cx.route.next_hop() == cx.key.src)
+        && cx.route.next_hop() == gateway)
 }
 
 /// Looks up the route of a reply as for a socket that is bound to its address and interface.
 #[global]
-fn find_by_interface(skb: Skb, cx: &mut Context, len: u16) -> bool {
+fn find_by_interface(packet: impl AnyPacket, cx: &mut Context, len: u16) -> bool {
     let ip = &cx.ip;
     let route = &mut cx.route;
     let ifindex = cx.conn.entry.ifindex;
     // For IPv6, the flag ignores rules by source address. Without it, the lookup still prefers the
     // interface among routes of one metric.
-    if !route.ask(ifindex, &ip.src, &ip.dst, len).find(
-        skb,
+    if !route.prepare_lookup(ifindex, &ip.src, &ip.dst, len).find(
+        packet,
         &ip.dst,
         if ip.v4 { BPF_FIB_LOOKUP_OUTPUT } else { 0 },
     ) {
@@ -227,8 +202,8 @@ fn find_by_interface(skb: Skb, cx: &mut Context, len: u16) -> bool {
         && find_interface(ifindex, &mut cx.interface)
         && !cx.interface.gateway_v6.is_none()
     {
-        (route.fib.ifindex, route.fib.__bindgen_anon_4.ipv6_dst) =
-            (ifindex, cx.interface.gateway_v6.words());
+        route.fib.ifindex = ifindex;
+        route.fib.__bindgen_anon_4.ipv6_dst = cx.interface.gateway_v6.words();
     }
     true
 }
@@ -239,23 +214,30 @@ fn route_to_gateway(skb: Skb, cx: &mut Context) -> Step {
     if !find_egress(&cx.ip.src, &mut cx.egress) || cx.egress.via.is_none() {
         return Ok(());
     }
+    copy(&mut cx.via, &cx.egress.via);
     send_via(skb, cx)?;
+    // Through this node, the packet would leave with another address.
     Err(Metric::DropNoGateway.into())
 }
 
-/// Whether [`route_unchanged`] can reach the backend of the packet's connection.
-#[inline(always)]
-pub fn can_route_unchanged(skb: Skb, cx: &mut Context) -> bool {
-    cx.egress.via = cx.conn.entry.to.dst;
-    cx.ip.hops() != DSR_HOPS && find_via(skb, cx)
+/// Sends a packet of a connection with direct server return to the node of its backend.
+#[global]
+pub fn route_to_dsr_backend(skb: Skb, cx: &mut Context) -> Step {
+    classify::destination(cx, Destination::Translated);
+    if let mtu @ 1.. = exceeded_tunnel_mtu(skb, cx) {
+        cx.route.exceed(mtu);
+        return Err(Stop::UNROUTED);
+    }
+    copy(&mut cx.via, &cx.conn.entry.to.dst);
+    route_unchanged(skb, cx)
 }
 
-/// Direct server return: the backend's node chooses the same backend, by the Maglev table.
+/// Sends the packet to the node of the backend `cx.via`, for direct server return. That node
+/// chooses the same backend, by the Maglev table.
 #[global]
 pub fn route_unchanged(mut skb: Skb, cx: &mut Context) -> Step {
     // Many routers send errors with the TTL that marks other packets, so errors keep theirs.
     let is_error = cx.flow.transport == Transport::Error;
-    cx.egress.via = cx.conn.entry.to.dst;
     drop_if(cx.ip.hops() == DSR_HOPS && !is_error, Metric::DropNoRoute)?;
     match send_via(skb, cx) {
         Err(Stop::REDIRECT) => {}
@@ -268,7 +250,7 @@ pub fn route_unchanged(mut skb: Skb, cx: &mut Context) -> Step {
     Err(Stop::REDIRECT)
 }
 
-/// Sends the packet to the node that has `cx.egress.via`, whatever its destination is.
+/// Sends the packet to the node that has `cx.via`, whatever its destination is.
 #[inline(always)]
 fn send_via(skb: Skb, cx: &mut Context) -> Step {
     if !find_via(skb, cx) {
@@ -279,23 +261,6 @@ fn send_via(skb: Skb, cx: &mut Context) -> Step {
     } else {
         tunnel(skb, cx)
     }
-}
-
-/// Whether that node is behind the tunnel, or the route leads straight to it.
-#[global]
-fn find_via(skb: Skb, cx: &mut Context) -> bool {
-    let via = &cx.egress.via;
-    let Some(prefix) = remote(via) else {
-        return false;
-    };
-    (cx.remote, cx.node) = (prefix.flags, prefix.node);
-    cx.remote.contains(RemoteFlags::TUNNEL)
-        || (cx
-            .route
-            .ask(skb.ifindex(), &via.any(), via, ANY_LEN)
-            .find(skb, via, 0)
-            && remote(&cx.route.next_hop())
-                .is_some_and(|next| next.flags.contains(RemoteFlags::NODE) && next.id == prefix.id))
 }
 
 /// Sends the packet through the tunnel, if it fits.
@@ -313,9 +278,9 @@ fn tunnel(skb: Skb, cx: &mut Context) -> Step {
 /// without DF fits if the kernel can fragment the outer packet, which must be IPv4, or if
 /// `overlay_egress` can fragment the packet itself.
 #[inline(always)]
-pub fn exceeded_tunnel_mtu(skb: Skb, cx: &Context) -> u16 {
+fn exceeded_tunnel_mtu(skb: Skb, cx: &Context) -> u16 {
     let fits = !cx.remote.contains(RemoteFlags::TUNNEL)
-        || (!cx.ip.unfragmented && (cx.node.is_v4() || is_splittable(skb)));
+        || (!cx.ip.dont_fragment && (cx.node.is_v4() || is_splittable(skb)));
     if fits {
         0
     } else {

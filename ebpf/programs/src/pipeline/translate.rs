@@ -7,34 +7,41 @@ pub mod masquerade;
 mod rewrite;
 pub mod service;
 
-use skep_abi::{CtEntryFlags, CtKind, Metric, TcProgram};
+use skep_abi::{CtEntryFlags, CtKind, Metric};
 use skep_global::global;
-use skep_logic::Cause;
+use skep_logic::copy;
 
-pub use self::rewrite::{restore, rewrite_packet};
-use crate::context::Context;
+use crate::context::{Context, Destination, PortPolicy};
+use crate::kernel::packet::AnyPacket;
 use crate::kernel::skb::Skb;
 use crate::observe::failure::note_reply;
-use crate::pipeline::{classify, route, track};
-use crate::rare::answer::reject;
-use crate::rare::wait::note_sleeper_reply;
+use crate::pipeline::classify;
+use crate::pipeline::track::{self, Evict, Opener};
+use crate::slow_path::wait::note_sleeper_reply;
 use crate::step::Step;
 use crate::table::address::{clear_endpoint, is_secondary};
 use crate::table::conntrack::may_be_tracked;
 
-/// Rewrites a packet to a backend, and a reply to a masqueraded pod.
+pub use self::rewrite::{restore, rewrite_common, rewrite_packet};
+
+/// Rewrites a packet to a backend, which counts as `metric`, and a reply to a masqueraded pod.
 #[inline(always)]
-pub fn before_policy(skb: Skb, cx: &mut Context) -> Step {
+pub fn before_policy(skb: Skb, cx: &mut Context, metric: Metric) -> Step {
     match cx.conn.entry.kind {
         CtKind::MASQUERADE if cx.conn.is_reply() => {
             reverse(skb, cx)?;
-            if cx.conn.entry.flags.contains(CtEntryFlags::CHAINED) {
+            // The sender is a Service's backend, so the reply has a second connection.
+            if cx.conn.has(CtEntryFlags::CHAINED) {
                 track::track_packet(cx);
             }
             Ok(())
         }
         _ if cx.conn.is_reply() => Ok(()),
-        CtKind::SERVICE | CtKind::DSR => to_backend(skb, cx),
+        CtKind::SERVICE => {
+            classify::destination(cx, Destination::Translated);
+            cx.count(skb, metric);
+            rewrite_packet(skb, cx)
+        }
         CtKind::REMAPPED => rewrite_packet(skb, cx),
         _ => Ok(()),
     }
@@ -50,85 +57,58 @@ pub fn after_policy(skb: Skb, cx: &mut Context) -> Step {
     }
 }
 
-#[global]
-fn to_backend(skb: Skb, cx: &mut Context) -> Step {
-    classify::destination(cx, true);
-    if cx.conn.is(CtKind::DSR) {
-        return match route::exceeded_tunnel_mtu(skb, cx) {
-            0 => route::route_unchanged(skb, cx),
-            mtu => reject(skb, cx, Cause(mtu)),
-        };
+/// Gives a new flow another source port if a translated connection would get its replies.
+#[inline(always)]
+pub fn avoid_collision(packet: impl AnyPacket, cx: &mut Context, ports: PortPolicy) -> Step {
+    if cx.flow.opens && cx.conn.is(CtKind::NONE) && may_be_tracked(&cx.flow.tuple) {
+        cx.ports = ports;
+        remap(packet, cx)
+    } else {
+        Ok(())
     }
-    cx.count(
-        skb,
-        if cx.is_inbound() {
-            Metric::NodePortForward
-        } else {
-            Metric::ServiceForward
-        },
-    );
-    rewrite_packet(skb, cx)
 }
 
 #[global]
 fn reverse(skb: Skb, cx: &mut Context) -> Step {
-    if skb.is_for_other_host() && cx.is_inbound() {
-        skb.accept_any_mac()?;
-    }
+    // Without SNAT, the reply already has its final destination.
     if cx.conn.entry.ifindex != 0 {
         clear_endpoint(&mut cx.dst);
-    } else if cx.conn.entry.flags.contains(CtEntryFlags::SNAT) {
-        classify::destination(cx, true);
+    } else if cx.conn.has(CtEntryFlags::SNAT) {
+        classify::destination(cx, Destination::Translated);
     }
-    note_reply(skb, cx);
-    cx.count(
-        skb,
-        if cx.conn.is(CtKind::SERVICE) {
-            Metric::NodePortReverse
-        } else {
-            Metric::MasqueradeReverse
-        },
-    );
-    rewrite_packet(skb, cx)?;
-    if !cx.conn.entry.flags.contains(CtEntryFlags::SLEEPS) {
-        Ok(())
-    } else {
-        note_sleeper_reply(skb, cx)
-    }
-}
 
-/// Gives a new flow another source port if a translated connection would get its replies.
-#[inline(always)]
-pub fn avoid_collision(skb: Skb, cx: &mut Context) -> Step {
-    if cx.flow.opens && cx.conn.is(CtKind::NONE) && may_be_tracked(&cx.flow.tuple) {
-        remap(skb, cx)
+    note_reply(skb, cx);
+    let metric = if cx.conn.is(CtKind::SERVICE) {
+        Metric::NodePortReverse
     } else {
-        Ok(())
+        Metric::MasqueradeReverse
+    };
+    cx.count(skb, metric);
+    rewrite_packet(skb, cx)?;
+
+    if cx.conn.has(CtEntryFlags::SLEEPS) {
+        note_sleeper_reply(skb, cx)?;
     }
+    Ok(())
 }
 
 #[global]
-fn remap(skb: Skb, cx: &mut Context) -> Step {
-    cx.conn.entry.to.set(&cx.flow.tuple);
-    if !(track::has_clash(cx, true, false) && cx.clash.is_translated() && cx.clash.is_reply()) {
-        return Ok(());
-    }
+fn remap(packet: impl AnyPacket, cx: &mut Context) -> Step {
+    let collides = track::has_clash(cx, Destination::Current, Evict::Closed)
+        && cx.clash.is_translated()
+        && cx.clash.is_reply();
     // The packet may have been remapped at a macvlan interface above.
-    if cx.clash.is(CtKind::REMAPPED) && is_secondary(skb.ifindex()) {
+    if !collides || (cx.clash.is(CtKind::REMAPPED) && is_secondary(packet.ifindex())) {
         return Ok(());
     }
-    cx.saved = cx.clash;
-    track::prepare(skb, cx, CtKind::REMAPPED.0, false);
-    match track::add(skb, cx) {
-        // Pods must not lock the host out by holding all ports, such as the privileged ones.
-        Err(_)
-            if cx.saved.is(CtKind::MASQUERADE)
-                && cx.hook == TcProgram::HostEgress
-                && skb.is_from_host() =>
-        {
-            cx.saved.release();
-            Ok(())
-        }
-        added => added,
+
+    copy(&mut cx.port_holder, &cx.clash);
+    track::prepare(cx, CtKind::REMAPPED, Opener::Source);
+    let added = track::add(packet, cx, cx.ports);
+    // Pods must not lock the host out by holding all ports, such as the privileged ones.
+    if added.is_err() && cx.is_from_host && cx.port_holder.is(CtKind::MASQUERADE) {
+        cx.port_holder.release();
+        return Ok(());
     }
+    added
 }

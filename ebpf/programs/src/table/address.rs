@@ -37,7 +37,7 @@ pub fn is_node(addr: &Ip) -> bool {
 
 /// Whether the host stack delivers to an address: its own, or that of a pod of another CNI.
 #[global]
-pub fn is_of_stack(addr: &Ip) -> bool {
+pub fn is_host_local(addr: &Ip) -> bool {
     NODE_ADDRS.contains(*addr)
 }
 
@@ -58,7 +58,7 @@ pub fn remote_flags(addr: &Ip) -> RemoteFlags {
 
 /// Whether it is the address of a pod, on any node.
 #[inline(always)]
-pub fn is_pods(addr: &Ip) -> bool {
+pub fn is_pod_ip(addr: &Ip) -> bool {
     remote_flags(addr).contains(RemoteFlags::PODS)
 }
 
@@ -66,6 +66,12 @@ pub fn is_pods(addr: &Ip) -> bool {
 #[global]
 pub fn find_interface(ifindex: u32, interface: &mut Interface) -> bool {
     INTERFACES.read(ifindex, interface)
+}
+
+/// Whether an interface is an external one, which has the host's programs.
+#[global]
+pub fn is_uplink(ifindex: u32) -> bool {
+    INTERFACES.contains(ifindex)
 }
 
 /// [`Interface::is_secondary`] of an interface.

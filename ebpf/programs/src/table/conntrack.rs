@@ -15,8 +15,8 @@ use skep_logic::{
 
 use crate::kernel::{atomic_add, coarse_ns, compare_and_swap, random};
 use crate::maps::{CONNTRACK, CT_COUNTS, CT_INDEX, POLICY_STATE, SealedMap as _, config, count};
-use crate::observe::traffic::settle_connection;
 use crate::table::backend::count_connection;
+use crate::table::traffic::settle_connection;
 
 /// Rows that a new connection tries. With 95 % of them established, one in 500,000 finds none.
 const PROBES_MAX: u32 = 256;
@@ -42,6 +42,15 @@ pub enum Added {
     Taken,
     Yes,
     NoRoom,
+}
+
+/// A share of the table, which belongs to one of [`CtRow::owners`].
+#[repr(u32)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Share {
+    None,
+    Group,
+    Member,
 }
 
 /// A row of `CONNTRACK`, which all CPUs share.
@@ -85,6 +94,11 @@ impl Connection {
     #[inline(always)]
     pub fn is(&self, kind: CtKind) -> bool {
         self.entry.kind == kind
+    }
+
+    #[inline(always)]
+    pub const fn has(&self, flags: CtEntryFlags) -> bool {
+        self.entry.flags.contains(flags)
     }
 
     #[inline(always)]
@@ -175,6 +189,12 @@ pub fn connections_of(owner: u16) -> i32 {
 /// Finds the connection of a tuple. One that has expired is removed instead.
 #[global]
 pub fn find_connection(key: &Tuple, found: &mut Connection, now: u32) -> bool {
+    find_connection_inline(key, found, now)
+}
+
+/// As [`find_connection`], for the deepest call chain, which has no stack for another frame.
+#[inline(always)]
+pub fn find_connection_inline(key: &Tuple, found: &mut Connection, now: u32) -> bool {
     if read_entry(key, &mut found.entry)
         && let (Some(row), Some(config)) = (Row::at(found.entry.row), config())
         && let status = row.status()
@@ -275,40 +295,53 @@ fn probe_row(
     *cursor = config()
         .and_then(|config| next.checked_rem(config.ct_rows))
         .unwrap_or(0);
-    match make_room(*cursor, new, probe) {
-        true if take_row(*cursor, new, conn, generation) => Added::Yes,
-        false if probe >= PROBES_EXHAUSTED => Added::NoRoom,
-        _ => Added::Taken,
+
+    let exhausted = exhausted_share(new);
+    let is_free = Row::at(*cursor).is_some_and(|row| row.status().state == CtState::FREE);
+    if !is_free && !collect_row(*cursor, new.status.seen) {
+        evict_tentative(*cursor, new, probe, exhausted);
+    }
+
+    if exhausted == Share::None && take_row(*cursor, new, conn, generation) {
+        Added::Yes
+    } else if exhausted != Share::None && probe >= PROBES_EXHAUSTED {
+        Added::NoRoom
+    } else {
+        Added::Taken
     }
 }
 
-/// Removes the connection in a row if it has to yield to `new`: first expired and closed ones, then
-/// tentative ones. Returns whether the owners of `new` are within their shares.
+/// The share that the owners of a new connection have used up.
 #[global]
-fn make_room(number: u32, new: &CtRow, probe: u32) -> bool {
-    let (Some(row), Some(counts), Some(config)) = (Row::at(number), CT_COUNTS.get(0), config())
-    else {
-        return false;
+fn exhausted_share(new: &CtRow) -> Share {
+    let (Some(counts), Some(config)) = (CT_COUNTS.get(0), config()) else {
+        return Share::Group;
     };
     let owned = new
         .owners
         .map(|owner| counts.owners[usize::from(owner) % CT_COUNTERS]);
-    let status = row.status();
-    let exhausted = exhausted_owner(owned, counts.charged, config.ct_rows);
-    if status.state != CtState::FREE
-        && !collect_row(number, new.status.seen)
-        && is_tentative(status.state)
-    {
-        let yields = match exhausted {
-            Some(0) => row.with(|row| row.owners[0]) == new.owners[0],
-            Some(_) => row.with(|row| row.owners[1]) == new.owners[1],
-            None => probe >= PROBES_BEFORE_EVICTION,
-        };
-        if yields && release_row(number, status.to_bits()) {
-            count(Metric::CtEvicted);
-        }
+    match exhausted_owner(owned, counts.charged, config.ct_rows) {
+        None => Share::None,
+        Some(0) => Share::Group,
+        Some(_) => Share::Member,
     }
-    exhausted.is_none()
+}
+
+/// Removes the connection in a row if it is not established, and has to yield to `new`.
+#[global]
+fn evict_tentative(number: u32, new: &CtRow, probe: u32, exhausted: Share) {
+    let Some(row) = Row::at(number) else { return };
+    let status = row.status();
+
+    // An owner without room replaces only its own connections.
+    let yields = match exhausted {
+        Share::None => probe >= PROBES_BEFORE_EVICTION,
+        Share::Group => row.with(|row| row.owners[0]) == new.owners[0],
+        Share::Member => row.with(|row| row.owners[1]) == new.owners[1],
+    };
+    if yields && is_tentative(status.state) && release_row(number, status.to_bits()) {
+        count(Metric::CtEvicted);
+    }
 }
 
 #[global]
@@ -325,7 +358,8 @@ fn take_row(number: u32, new: &CtRow, conn: &mut Connection, generation: u32) ->
     if free.state != CtState::FREE || !row.swap(free, conn.status) {
         return false;
     }
-    (conn.entry.row, conn.entry.serial) = (number, free.serial);
+    conn.entry.row = number;
+    conn.entry.serial = free.serial;
     let verdict = new
         .verdict
         .toggle_stamp(verdict_stamp(generation, free.serial));
@@ -388,7 +422,7 @@ fn added(result: Result<(), i32>) -> Added {
 
 /// Removes the connection in a row if it has expired, if it is closed and the table is half full,
 /// or if it belongs to a host firewall that is off.
-#[inline(always)]
+#[global]
 pub fn collect_row(number: u32, now: u32) -> bool {
     let (Some(row), Some(counts), Some(config)) = (Row::at(number), CT_COUNTS.get(0), config())
     else {

@@ -1,52 +1,60 @@
-//! The Service tables, for backend selection in `skep-logic`.
+//! The Service tables, for the decision in `skep-logic`. Its steps become global functions here,
+//! which socket, tc and XDP programs share.
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use aya_ebpf::cty::c_void;
 use aya_ebpf::helpers::bpf_loop;
 use skep_abi::{
-    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, PortPrefix, RangeTarget,
-    RemoteFlags, SCOPE_EXTERNAL, Svc, SvcKey,
+    Affinity, AffinityKey, Backend, BackendKey, Be16, Config, Ip, MaglevRow, PortPrefix,
+    RangeTarget, RemoteFlags, SCOPE_EXTERNAL, Source, Svc, SvcKey, Tuple,
 };
 use skep_global::global;
 use skep_logic::{
-    Previous, Selected, Selection, Tables, find, find_previous, is_same, less_loaded, place, select,
+    BackendTables, Client, Decision, FrontendTables, Query, Tables, choose, is_deterministic,
+    is_same, keep, less_loaded, lookup, place, recall_affinity, select, store_affinity,
 };
 
 use crate::kernel::{now_ns, random};
 use crate::maps::{
-    AFFINITY, BACKENDS, CONNECTIONS, MAGLEV, PORT_RANGES, SVC, SealedMap as _, config,
+    AFFINITY, BACKENDS, CONNECTIONS, MAGLEV, PORT_RANGES, SOURCES, SVC, SealedMap as _, config,
 };
-use crate::table::address::{is_node, is_of_stack, remote_flags};
-use crate::table::backend::next_round_robin;
+use crate::table::address::{is_host_local, is_node, remote_flags};
+use crate::table::backend::{next_round_robin, note_use};
+use skep_logic::find;
 
-/// The tables as a client sees them.
-#[derive(Clone, Copy)]
-pub struct Services {
-    /// Whether the client is inside the cluster.
-    pub is_inside: bool,
-    /// Whether it is a socket in the node's network namespace, whose loopback serves node ports.
-    pub is_on_host: bool,
-    /// [`Tables::flow_hash`]; negative for `None`.
-    pub hash: i64,
-}
-
-impl Services {
-    /// For a packet from another host.
-    pub const OUTSIDE: Self = Self {
-        is_inside: false,
-        is_on_host: false,
-        hash: -1,
-    };
-}
+/// The node's Service tables.
+pub struct Services;
 
 impl Tables for Services {
     #[inline(always)]
-    fn service(&self, key: &SvcKey, into: &mut Svc) -> bool {
+    fn note_use(&self, service: u32) {
+        note_use(service);
+    }
+
+    #[inline(always)]
+    fn lookup(&self, flow: &Tuple, query: &mut Query) -> Decision {
+        lookup_frontend(flow, query)
+    }
+
+    #[inline(always)]
+    fn choose(&self, flow: &Tuple, query: &mut Query) -> Decision {
+        choose_backend(flow, query)
+    }
+}
+
+impl FrontendTables for Services {
+    #[inline(always)]
+    fn config(&self) -> Option<&Config> {
+        config()
+    }
+
+    #[inline(always)]
+    fn frontend(&self, key: &SvcKey, into: &mut Svc) -> bool {
         read_frontend(key, into)
     }
 
     #[inline(always)]
-    fn has_service(&self, key: &SvcKey) -> bool {
+    fn has_frontend(&self, key: &SvcKey) -> bool {
         SVC.contains(*key)
     }
 
@@ -61,19 +69,36 @@ impl Tables for Services {
     }
 
     #[inline(always)]
-    fn is_of_any_node(&self, addr: &Ip) -> bool {
-        is_of_stack(addr) || remote_flags(addr).contains(RemoteFlags::NODE)
+    fn allows_source(&self, service: u32, client: &Ip) -> bool {
+        is_in_source_ranges(service, client)
     }
 
+    #[inline(always)]
+    fn is_node(&self, addr: &Ip) -> bool {
+        is_node(addr)
+    }
+
+    #[inline(always)]
+    fn is_host_local(&self, addr: &Ip) -> bool {
+        is_host_local(addr)
+    }
+
+    #[inline(always)]
+    fn remote_flags(&self, addr: &Ip) -> RemoteFlags {
+        remote_flags(addr)
+    }
+}
+
+impl BackendTables for Services {
     #[inline(always)]
     fn backend(&self, row: u32) -> Option<Backend> {
         BACKENDS.get(row).copied()
     }
 
     #[inline(always)]
-    fn find(&self, base: u32, count: u32, wanted: &Backend) -> Option<u32> {
-        let mut search = Search {
-            wanted: *wanted,
+    fn search(&self, base: u32, count: u32, query: &Query) -> Option<u32> {
+        let mut search = RowSearch {
+            query,
             base,
             found: 0,
         };
@@ -81,51 +106,6 @@ impl Tables for Services {
         // until the call returns.
         unsafe { bpf_loop(count, visit as *mut c_void, (&raw mut search).cast(), 0) };
         search.found.checked_sub(1)
-    }
-
-    #[inline(always)]
-    fn is_node_address(&self, addr: &Ip) -> bool {
-        if addr.is_loopback() {
-            return self.is_on_host;
-        }
-        // A pod's own node translates all node ports, so that policies see both pods (ADR 333).
-        is_node(addr)
-            || (self.is_inside
-                && !self.is_on_host
-                && remote_flags(addr).contains(RemoteFlags::NODE))
-    }
-
-    #[inline(always)]
-    fn node_ports(&self) -> (u16, u16) {
-        config().map_or((u16::MAX, 0), |config| {
-            (config.node_port_min, config.node_port_max)
-        })
-    }
-
-    #[inline(always)]
-    fn is_inside(&self) -> bool {
-        self.is_inside
-    }
-
-    #[inline(always)]
-    fn now_ns(&self) -> u64 {
-        now_ns()
-    }
-
-    #[inline(always)]
-    fn affinity(&self, key: &AffinityKey) -> Option<Affinity> {
-        let mut last = Affinity::default();
-        read_affinity(key, &mut last).then_some(last)
-    }
-
-    #[inline(always)]
-    fn keep_affinity(&self, key: &AffinityKey, last: &Affinity) {
-        write_affinity(key, last);
-    }
-
-    #[inline(always)]
-    fn flow_hash(&self) -> Option<u32> {
-        u32::try_from(self.hash).ok()
     }
 
     #[inline(always)]
@@ -145,60 +125,88 @@ impl Tables for Services {
     }
 
     #[inline(always)]
-    fn place(&self, frontend: &Svc) -> u32 {
-        place_backend(frontend, self.hash)
+    fn affinity(&self, key: AffinityKey, into: &mut Affinity) -> bool {
+        AFFINITY.read(key, into)
     }
 
     #[inline(always)]
-    fn less_loaded(&self, frontend: &Svc, first: u32) -> u32 {
-        less_loaded_backend(frontend, first)
+    fn set_affinity(&self, key: AffinityKey, last: Affinity) {
+        let _ = AFFINITY.write(key, last, 0);
     }
 
     #[inline(always)]
-    fn find_previous(&self, frontend: &Svc, last: &Previous) -> Option<u32> {
-        u32::try_from(previous_row(frontend, last)).ok()
-    }
-
-    #[inline(always)]
-    fn select(&self, key: &SvcKey, picked: &mut Selected) -> Selection {
-        select_backend(key, picked, self.hash)
+    fn now_ns(&self) -> u64 {
+        now_ns()
     }
 
     #[inline(always)]
     fn random(&self) -> u32 {
         random()
     }
+
+    #[inline(always)]
+    fn is_deterministic(&self, flow: &Tuple, query: &Query) -> bool {
+        is_backend_deterministic(flow, query)
+    }
+
+    #[inline(always)]
+    fn recall_affinity(&self, flow: &Tuple, query: &mut Query, now_ns: u64) -> bool {
+        read_affinity(flow, query, now_ns)
+    }
+
+    #[inline(always)]
+    fn store_affinity(&self, flow: &Tuple, query: &Query, now_ns: u64) {
+        write_affinity(flow, query, now_ns);
+    }
+
+    #[inline(always)]
+    fn keep(&self, query: &mut Query, count: u32) -> bool {
+        keep_backend(query, count)
+    }
+
+    #[inline(always)]
+    fn select(&self, flow: &Tuple, query: &mut Query) -> Decision {
+        select_backend(flow, query)
+    }
+
+    #[inline(always)]
+    fn place(&self, flow: &Tuple, query: &Query) -> u32 {
+        place_backend(flow, query)
+    }
+
+    #[inline(always)]
+    fn less_loaded(&self, frontend: &Svc, first: u32) -> u32 {
+        less_loaded_backend(frontend, first)
+    }
 }
 
-/// Whether an address and a port, as from [`Be16::to_ne`], are a frontend for other hosts.
+/// Whether a tuple's destination is a frontend for other hosts.
+#[inline(always)]
+pub fn is_frontend(tuple: &Tuple) -> bool {
+    service_at(&tuple.dst, tuple.dst_port, tuple.proto, Client::External).is_some()
+}
+
+/// The Service that has a frontend at a destination, whether or not the client may use it.
+#[inline(always)]
+pub fn service_at(addr: &Ip, port: Be16, proto: u8, client: Client) -> Option<u32> {
+    u32::try_from(find_service(addr, port.to_ne(), proto.into(), client)).ok()
+}
+
+/// Returns -1 if there is none.
 #[global]
-pub fn is_frontend(addr: &Ip, port: u32, proto: u32) -> bool {
+fn find_service(addr: &Ip, port: u32, proto: u32, client: Client) -> i64 {
     let mut key = SvcKey {
         addr: *addr,
         port: Be16::from_ne(port),
         proto: proto as u8,
         scope: SCOPE_EXTERNAL,
     };
-    find(&Services::OUTSIDE, &mut key, &mut Svc::default())
-}
-
-/// Whether `pod_egress` translates TCP to an address and a port, as from [`Be16::to_ne`].
-#[global]
-pub fn is_frontend_for_pods(addr: &Ip, port: u32) -> bool {
-    let mut key = SvcKey {
-        addr: *addr,
-        port: Be16::from_ne(port),
-        proto: skep_abi::PROTO_TCP,
-        scope: SCOPE_EXTERNAL,
-    };
-    find(
-        &Services {
-            is_inside: true,
-            ..Services::OUTSIDE
-        },
-        &mut key,
-        &mut Svc::default(),
-    )
+    let mut frontend = Svc::default();
+    if find(&Services, client, &mut key, &mut frontend) {
+        frontend.service.into()
+    } else {
+        -1
+    }
 }
 
 #[global]
@@ -216,64 +224,74 @@ fn read_port_range(key: &SvcKey) -> i64 {
 }
 
 #[global]
-fn read_affinity(key: &AffinityKey, into: &mut Affinity) -> bool {
-    AFFINITY.read(*key, into)
+fn is_in_source_ranges(service: u32, client: &Ip) -> bool {
+    let addr = *client;
+    SOURCES
+        .get(&Key::new(Source::BITS, Source { service, addr }))
+        .is_some()
 }
 
 #[global]
-fn write_affinity(key: &AffinityKey, last: &Affinity) {
-    let _ = AFFINITY.write(*key, *last, 0);
+fn lookup_frontend(flow: &Tuple, query: &mut Query) -> Decision {
+    lookup(&Services, flow, query)
 }
 
 #[global]
-fn previous_row(frontend: &Svc, last: &Previous) -> i64 {
-    find_previous(&Services::OUTSIDE, frontend, last).map_or(-1, i64::from)
+fn choose_backend(flow: &Tuple, query: &mut Query) -> Decision {
+    choose(&Services, flow, query)
 }
 
 #[global]
-fn select_backend(key: &SvcKey, picked: &mut Selected, hash: i64) -> Selection {
-    select(
-        &Services {
-            hash,
-            ..Services::OUTSIDE
-        },
-        key,
-        picked,
-    )
+fn is_backend_deterministic(flow: &Tuple, query: &Query) -> bool {
+    is_deterministic(&Services, flow, query)
 }
 
 #[global]
-fn place_backend(frontend: &Svc, hash: i64) -> u32 {
-    place(
-        &Services {
-            hash,
-            ..Services::OUTSIDE
-        },
-        frontend,
-    )
+fn read_affinity(flow: &Tuple, query: &mut Query, now_ns: u64) -> bool {
+    recall_affinity(&Services, flow, query, now_ns)
+}
+
+#[global]
+fn write_affinity(flow: &Tuple, query: &Query, now_ns: u64) {
+    store_affinity(&Services, flow, query, now_ns);
+}
+
+#[global]
+fn keep_backend(query: &mut Query, count: u32) -> bool {
+    keep(&Services, query, count)
+}
+
+#[global]
+fn select_backend(flow: &Tuple, query: &mut Query) -> Decision {
+    select(&Services, flow, query)
+}
+
+#[global]
+fn place_backend(flow: &Tuple, query: &Query) -> u32 {
+    place(&Services, flow, query)
 }
 
 #[global]
 fn less_loaded_backend(frontend: &Svc, first: u32) -> u32 {
-    less_loaded(&Services::OUTSIDE, frontend, first)
+    less_loaded(&Services, frontend, first)
 }
 
-/// A search for a backend in a list.
+/// A search for a query's candidate in a list.
 #[repr(C)]
-struct Search {
-    wanted: Backend,
+struct RowSearch {
+    query: *const Query,
     base: u32,
     /// The row, plus 1; 0 if it is not found.
     found: u32,
 }
 
 /// Compares one row; 1 ends the search.
-unsafe extern "C" fn visit(offset: u64, search: *mut Search) -> i64 {
-    // SAFETY: the helper passes the context that `find` gave it.
-    let search = unsafe { &mut *search };
+unsafe extern "C" fn visit(offset: u64, search: *mut RowSearch) -> i64 {
+    // SAFETY: the helper passes the context that `search` gave it, whose query is valid.
+    let (search, query) = unsafe { (&mut *search, &*(*search).query) };
     let row = search.base.wrapping_add(offset as u32);
     match BACKENDS.get(row) {
-        Some(backend) if is_same(backend, &search.wanted) => {
+        Some(backend) if is_same(backend, query) => {
             search.found = row.wrapping_add(1);
             1
         }

@@ -7,6 +7,7 @@ use skep_abi::{
     AFFINITY, AffinityKey, BACKENDS, Be16, CT_INDEX, ConfigFlags, EGRESS, Endpoint, INTERFACES,
     IPCACHE, Ip, Metric, NAME_NODE, NODE_ADDRS, NODE_OWN, PROTO_UDP, PrefixKey, Remote, Svc, Tuple,
 };
+use skep_logic::{Client, usable};
 use skep_tables::MapEntry;
 
 use super::frame::{Ends, ends};
@@ -384,7 +385,7 @@ impl Explainer<'_> {
         steps: &mut Vec<Step>,
     ) -> Result<Outcome, Error> {
         if ran.counted.contains(&Metric::Waiting) {
-            let found = self.service_entry(seen.destination, seen.proto, program == "pod_egress");
+            let found = self.service_entry(seen.destination, seen.proto, client_at(program));
             steps.extend(found.map(|(frontend, entry)| self.wait_step(at, &frontend, entry)));
             let outcome = stopped(seen.source, seen.destination, Metric::Waiting.name());
             return Ok(Outcome {
@@ -411,8 +412,7 @@ impl Explainer<'_> {
                 outcome.policies = self.denying(seen, reason)?;
             }
             _ => {
-                let frontend =
-                    self.service_entry(seen.destination, seen.proto, program == "pod_egress");
+                let frontend = self.service_entry(seen.destination, seen.proto, client_at(program));
                 entries.extend(frontend.map(|(_, entry)| entry));
             }
         }
@@ -446,11 +446,7 @@ impl Explainer<'_> {
             steps.push(step(at, &decision, translation.into_iter().collect()));
             return Ok(());
         }
-        let current = self.service_entry(
-            before.destination,
-            before.proto,
-            at.starts_with("pod_egress"),
-        );
+        let current = self.service_entry(before.destination, before.proto, client_at(at));
         let name = current.as_ref().map_or_else(
             || "?".to_owned(),
             |(frontend, _)| self.service_name(frontend),
@@ -545,15 +541,10 @@ impl Explainer<'_> {
         asked: SocketAddr,
         first: &Outcome,
     ) -> Result<Vec<Outcome>, Error> {
-        let inside = !matches!(origin, Origin::Outside(..));
-        let Some((frontend, _)) = self.service_entry(asked, question.proto, inside) else {
+        let Some((frontend, _)) = self.service_entry(asked, question.proto, origin.client()) else {
             return Ok(Vec::new());
         };
-        let count = if frontend.active > 0 {
-            frontend.active
-        } else {
-            frontend.terminating
-        };
+        let count = usable(&frontend);
         let mut others: Vec<Outcome> = Vec::new();
         if count < 2 || first.destination == asked || self.renew_affinity(question, &frontend)? {
             return Ok(others);
@@ -592,6 +583,15 @@ impl Explainer<'_> {
                 return Ok(port);
             }
         }
+    }
+}
+
+/// The client of the packets that a program sees. `at` starts with the program's name.
+fn client_at(at: &str) -> Client {
+    if at.starts_with("pod_egress") {
+        Client::Local
+    } else {
+        Client::External
     }
 }
 

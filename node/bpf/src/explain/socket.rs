@@ -1,408 +1,341 @@
-//! Runs the logic of the socket programs in user space, on the kernel's tables.
+//! Follows a `connect`. The kernel has no test run for socket programs, so the decision that they
+//! call runs in user space, on the kernel's tables.
 
 use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
-    AFFINITY, Affinity, AffinityKey, BACKENDS, Backend, BackendKey, Be16, Config, Ip, MaglevRow,
-    Metric, NAME_SERVICE, NODE_ADDRS, NODE_OWN, PORT_RANGES, PROTO_UDP, PortPrefix, RangeTarget,
-    RemoteFlags, SCOPE_EXTERNAL, SVC, Svc, SvcFlags, SvcKey,
+    AFFINITY, AffinityKey, BACKENDS, Be16, Ip, Metric, POD_NETNS, PROTO_UDP, PodNetns, SVC, Svc,
+    SvcFlags, SvcKey, Tuple,
 };
 use skep_logic::{
-    Previous, Selected, Selection, Tables, find, is_hashed, is_service_address, pick, socket_hash,
-    target_port,
+    Action, Call, Caller, Client, Decision, Deferral, FrontendTables, Query, Socket, Target,
+    decide, decide_call, deferral, is_hashed, usable,
 };
-use skep_netmodel::{Algorithm, BackendState, BackendTier};
-use skep_tables::{MapEntry, decode_algorithm, decode_row};
+use skep_netmodel::Algorithm;
+use skep_tables::decode_algorithm;
 
-use super::{Explainer, Origin, Outcome, Question, Step, Verdict, entry, step, stopped};
+use super::tables::KernelTables;
+use super::{Explainer, Origin, Outcome, Question, Step, Verdict, entry, forwarded, step, stopped};
 use crate::error::Error;
-use crate::kernel::clock::now_ns;
-use crate::kernel::mapped::MappedRows;
 use crate::kernel::probe;
-use crate::kernel::stack::in_netns;
-use crate::maps::Maps;
+use crate::kernel::stack::{in_netns, route};
 
 /// How many backends of a Service are tried.
 const BACKENDS_MAX: u32 = 64;
 
-/// Read-only view of the node's tables for the program logic.
-pub(super) struct Lookup<'a> {
-    maps: &'a Maps,
-    rows: &'a MappedRows<Backend>,
-    tables: &'a MappedRows<MaglevRow>,
-    config: &'a Config,
-    /// Whether the caller is in the node's own network, whose loopback serves node ports.
-    in_node: bool,
-    /// Whether the caller is inside the cluster.
-    inside: bool,
-    /// Stands in for a random number.
-    random: Cell<u32>,
-    hash: Option<u32>,
+/// The result of a `connect`.
+pub(super) enum Connected {
+    /// The packets go to one of these destinations, of which there is at least one.
+    To(Vec<SocketAddr>),
+    /// The packets have the destination of the call, and tc programs may translate them.
+    PerPacket,
+    /// The explanation ends here.
+    Ended(Outcome),
 }
 
-impl Lookup<'_> {
-    /// Forces the next choice among `count` backends.
-    fn choose(&self, place: u32, count: u32) {
-        // The choice is the high half of a product with `count`.
-        let number = (u64::from(place) << 32).div_ceil(u64::from(count));
-        self.random.set(number as u32);
-    }
+/// A socket that has made no call yet, of a process that is not a daemon.
+struct NewSocket {
+    netns: u64,
+    pod: PodNetns,
+    is_in_pods_cgroup: bool,
+    /// The last result of [`deferral`].
+    deferral: Cell<Deferral>,
 }
 
-impl Tables for Lookup<'_> {
-    fn service(&self, key: &SvcKey, into: &mut Svc) -> bool {
-        self.maps[SVC]
-            .get(key)
-            .ok()
-            .flatten()
-            .map(|frontend| *into = frontend)
-            .is_some()
-    }
-
-    fn port_range(&self, key: &SvcKey) -> Option<RangeTarget> {
-        self.maps[PORT_RANGES]
-            .get(&PortPrefix::of(key))
-            .ok()
-            .flatten()
-    }
-
-    fn is_of_any_node(&self, addr: &Ip) -> bool {
-        self.maps[NODE_ADDRS]
-            .get(addr)
-            .is_ok_and(|kind| kind.is_some())
-            || self
-                .maps
-                .remote_flags(*addr)
-                .is_ok_and(|flags| flags.contains(RemoteFlags::NODE))
-    }
-
-    fn backend(&self, row: u32) -> Option<Backend> {
-        self.rows.get(row)
-    }
-
-    fn find(&self, base: u32, count: u32, wanted: &Backend) -> Option<u32> {
-        (base..base.saturating_add(count)).find(|&row| {
-            self.rows
-                .get(row)
-                .is_some_and(|row| skep_logic::is_same(&row, wanted))
-        })
-    }
-
-    fn is_node_address(&self, addr: &Ip) -> bool {
-        if addr.is_loopback() {
-            return self.in_node;
-        }
-        self.maps[NODE_ADDRS].get(addr).ok().flatten() == Some(NODE_OWN)
-            || (self.inside
-                && !self.in_node
-                && self
-                    .maps
-                    .remote_flags(*addr)
-                    .is_ok_and(|it| it.contains(RemoteFlags::NODE)))
-    }
-
-    fn node_ports(&self) -> (u16, u16) {
-        (self.config.node_port_min, self.config.node_port_max)
-    }
-
-    fn is_inside(&self) -> bool {
-        self.inside
-    }
-
-    fn random(&self) -> u32 {
-        self.random.get()
-    }
-
-    fn flow_hash(&self) -> Option<u32> {
-        self.hash
-    }
-
-    fn maglev(&self, row: u32) -> Option<MaglevRow> {
-        self.tables.get(row)
-    }
-
-    fn next_round_robin(&self, _service: u32) -> u32 {
-        0
-    }
-
-    fn connections(&self, _backend: &BackendKey) -> u32 {
-        0
-    }
-
-    fn now_ns(&self) -> u64 {
-        now_ns()
-    }
-
-    fn affinity(&self, key: &AffinityKey) -> Option<Affinity> {
-        self.maps[AFFINITY].get(key).ok().flatten()
-    }
-
-    fn keep_affinity(&self, _key: &AffinityKey, _last: &Affinity) {}
-}
+/// The first packet of a flow, at a program that test runs do not cover.
+struct NewFlow(Call);
 
 impl Explainer<'_> {
-    pub(super) fn lookup(&self, inside: bool, in_node: bool) -> Lookup<'_> {
-        let maps = &self.kernel.maps;
-        let rows = &self.rows;
-        let config = &self.config;
-        Lookup {
-            maps,
-            rows,
-            tables: &self.tables,
-            config,
-            in_node,
-            inside,
-            random: Cell::new(0),
-            hash: None,
-        }
-    }
-
-    /// A step that lists the ejected backends of the Service at a destination, if there are any.
-    pub(super) fn ejections(&self, to: SocketAddr, proto: u8, inside: bool) -> Option<Step> {
-        let (frontend, _) = self.service_entry(to, proto, inside)?;
-        let inactive =
-            (frontend.base.saturating_add(frontend.active)..).take(frontend.terminating as usize);
-        let rows = inactive.filter_map(|row| Some((row, self.rows.get(row)?)));
-        let ejected = rows
-            .filter(|(_, backend)| matches!(decode_row(backend).state, BackendState::Ejected(_)));
-        let entries: Vec<_> = ejected
-            .map(|(row, backend)| entry(BACKENDS.name, &row, &backend))
-            .collect();
-        let decision = format!(
-            "this node avoids backends of Service {} that fail its probes",
-            self.service_name(&frontend)
-        );
-        (!entries.is_empty()).then(|| step("outlier detection", &decision, entries))
-    }
-
-    /// A step with the shares of the tiers of the Service at a destination, if it has tiers.
-    pub(super) fn tiers(&self, to: SocketAddr, proto: u8, inside: bool) -> Option<Step> {
-        let (frontend, _) = self.service_entry(to, proto, inside)?;
-        let rows =
-            (frontend.base..).take(frontend.active.saturating_add(frontend.terminating) as usize);
-        let shares =
-            BackendTier::shares(rows.map_while(|row| Some(decode_row(&self.rows.get(row)?))));
-        let shares: Vec<_> = shares
-            .iter()
-            .map(|(tier, it)| format!("{} {:.0} %", tier.name(), it * 100.0))
-            .collect();
-        let service = self.service_name(&frontend);
-        let list = shares.join(", ");
-        let decision = format!("this node's new connections to Service {service}, by tier: {list}");
-        (frontend.active > 0 && !shares.is_empty()).then(|| step("tiers", &decision, Vec::new()))
-    }
-
-    /// A step for a destination that only a port range has.
-    pub(super) fn port_range(&self, to: SocketAddr, proto: u8) -> Option<Step> {
-        let tables = self.lookup(true, false);
-        let asked = service_key(to, proto);
-        let target = tables
-            .port_range(&asked)
-            .filter(|_| !tables.has_service(&asked))?;
-        let decision = if tables.is_of_any_node(&asked.addr) {
-            "a Service's port range does not apply at the address of a node".to_owned()
-        } else {
-            format!(
-                "port {} is in the range of port {}: it has the same backends, and keeps its number",
-                asked.port, target.port
-            )
-        };
-        Some(step(
-            "port range",
-            &decision,
-            vec![entry(PORT_RANGES.name, &asked, &target)],
-        ))
-    }
-
-    /// Simulates `connect`: returns the possible backends, or the call's error.
+    /// Decides a `connect` as the socket programs do.
     pub(super) fn connect(
         &self,
         question: &Question,
         origin: &Origin,
         steps: &mut Vec<Step>,
-    ) -> Result<Result<Vec<SocketAddr>, Outcome>, Error> {
-        let Question {
-            destination,
-            port,
-            proto,
-            ..
-        } = *question;
-        let asked = SocketAddr::new(destination, port);
-        let at = program(destination);
-        let mut tables = self.lookup(true, matches!(origin, Origin::Node));
-        let mut key = service_key(asked, proto);
-        let mut frontend = Svc::default();
-        if !find(&tables, &mut key, &mut frontend) {
-            let whole = SvcKey::address(destination.into());
-            if !is_service_address(&tables, whole.addr) {
-                steps.push(step(
-                    at,
-                    "no Service has this address and port; not translated",
-                    Vec::new(),
-                ));
-                return Ok(Ok(vec![asked]));
-            }
-            let current = self.kernel.maps[SVC].get(&whole)?.unwrap_or_default();
-            let decision = "the Service IP does not expose this port";
-            steps.push(step(at, decision, vec![entry(SVC.name, &whole, &current)]));
-            return Ok(Err(refused(asked, Metric::Rejected)));
-        }
-        if frontend.makes_wait() {
-            steps.push(self.wait_step(at, &frontend, entry(SVC.name, &key, &frontend)));
-            return Ok(Err(Outcome {
-                verdict: Verdict::Waits,
-                ..refused(asked, Metric::Waiting)
-            }));
-        }
-        let client = self.client(origin);
-        let count = if frontend.active > 0 {
-            frontend.active
-        } else {
-            frontend.terminating
+    ) -> Result<Connected, Error> {
+        let at = program(question.destination);
+        let asked = SocketAddr::new(question.destination, question.port);
+        let socket = self.new_socket(origin)?;
+        let decide = |tables: &KernelTables<'_>| {
+            let mut call = new_call(question);
+            let action = decide_call(tables, &socket, &mut call, true);
+            (action, call)
         };
-        tables.hash = is_hashed(&frontend, true).then(|| socket_hash(&key, &client, &self.config));
-        // Unless a hash decides, any backend may be next, so they are tried as if they were equal.
-        let flags = frontend
-            .flags
-            .difference(SvcFlags::ROUND_ROBIN | SvcFlags::LEAST_CONNECTIONS);
-        let tried = if tables.hash.is_some() {
-            frontend
-        } else {
-            Svc {
-                flags,
-                slots: 0,
-                ..frontend
+        let (action, call) = decide(&self.service_tables());
+
+        let why_per_packet = match (action, socket.deferral.get()) {
+            (Action::Translate, _) => {
+                return self.choose(at, &call, |tables| decide(tables).1, steps);
+            }
+            (Action::Park, _) => return self.refuse(at, &call, Decision::NoBackend, steps),
+            (Action::Pass(Decision::PerPacket) | Action::Divert(Decision::PerPacket), _) => {
+                "the Service scales to zero and keeps clients on their backends, so its \
+                 connections are translated per packet"
+            }
+            (_, Deferral::Draining | Deferral::Inherited) => {
+                let decision =
+                    "not translated here: the node has handed its Services to kube-proxy";
+                steps.push(step(at, decision, Vec::new()));
+                return Ok(Connected::Ended(forwarded(
+                    unbound(asked),
+                    asked,
+                    "kube-proxy",
+                )));
+            }
+            (_, Deferral::PerPacketPod | Deferral::NestedNetns) => {
+                "this pod's Services are translated per packet"
+            }
+            (_, Deferral::PodDatagrams) => "a pod's UDP sockets are translated per packet",
+            (Action::Pass(Decision::Pass), Deferral::None) => {
+                let decision = "no Service has this address and port; not translated";
+                steps.push(step(at, decision, Vec::new()));
+                return Ok(Connected::To(vec![asked]));
+            }
+            (Action::Pass(why) | Action::Divert(why) | Action::Refuse(why), Deferral::None) => {
+                return self.refuse(at, &call, why, steps);
             }
         };
-        let mut chosen: Vec<(u32, Backend)> = Vec::new();
-        for place in 0..count.clamp(1, BACKENDS_MAX) {
-            tables.choose(place, count.max(1));
-            let mut picked = Selected {
-                frontend: tried,
-                ..Selected::default()
-            };
-            match pick(&tables, &key, &mut picked, &client, Previous::default()) {
-                Selection::Backend if chosen.iter().any(|(row, _)| *row == picked.row) => {}
-                Selection::Backend => chosen.push((picked.row, picked.backend)),
-                Selection::NotService => return Ok(Ok(vec![asked])),
-                failed => {
-                    let reason = if failed == Selection::NoBackend {
-                        Metric::DropNoBackend
-                    } else {
-                        Metric::DropBackendRace
-                    };
-                    let why = match failed {
-                        Selection::NoBackend if frontend.flags.contains(SvcFlags::REMOTE_ONLY) => {
-                            "has the traffic policy Local and no backend on this node"
-                        }
-                        Selection::NoBackend => "has no backend",
-                        _ => "has backend rows of another Service",
-                    };
-                    let is_parked = proto == PROTO_UDP && failed == Selection::NoBackend;
-                    let what = if is_parked {
-                        "datagrams are"
-                    } else {
-                        "the call is"
-                    };
-                    let decision = format!(
-                        "Service {} {why}, so {what} refused",
-                        self.service_name(&frontend)
-                    );
-                    steps.push(step(at, &decision, vec![entry(SVC.name, &key, &frontend)]));
-                    return Ok(Err(refused(asked, reason)));
-                }
+
+        let has_entry = socket.deferral.get() != Deferral::None && socket.pod.endpoint != 0;
+        let entries = has_entry.then(|| entry(POD_NETNS.name, &socket.netns, &socket.pod));
+        let decision = format!("not translated here: {why_per_packet}");
+        steps.push(step("socket", &decision, entries.into_iter().collect()));
+
+        match *origin {
+            Origin::Pod(..) | Origin::Outside(..) => Ok(Connected::PerPacket),
+            Origin::ForeignPod(address) => {
+                self.decide_flow("foreign_egress", question, address, steps)
+            }
+            Origin::Node => {
+                let wait_address = SocketAddr::new(call.query.backend.addr.into(), question.port);
+                let route = route(wait_address, question.proto, None)?;
+                let source = route.ok().and_then(|route| route.source);
+                let source = source.unwrap_or_else(|| unbound(asked).ip());
+                self.decide_flow("host_wait", question, source, steps)
             }
         }
-        let mut entries = vec![entry(SVC.name, &key, &frontend)];
-        let (row, backend) = chosen[0];
-        entries.push(entry(BACKENDS.name, &row, &backend));
-        let current = AffinityKey {
-            client,
+    }
+
+    /// Decides the first packet of a flow that starts on this node.
+    fn decide_flow(
+        &self,
+        at: &str,
+        question: &Question,
+        source: IpAddr,
+        steps: &mut Vec<Step>,
+    ) -> Result<Connected, Error> {
+        let decide = |tables: &KernelTables<'_>| {
+            let mut flow = NewFlow(new_call(question));
+            flow.0.flow.src = source.into();
+            flow.0.query.client = Client::Local;
+            let decision = decide(tables, &mut flow);
+            (decision, flow.0)
+        };
+
+        match decide(&self.service_tables()) {
+            (Decision::Serve, call) => self.choose(at, &call, |tables| decide(tables).1, steps),
+            (Decision::Pass, call) => Ok(Connected::To(vec![destination(&call.flow)])),
+            (why, call) => self.refuse(at, &call, why, steps),
+        }
+    }
+
+    /// Lists the backends that a call may get. `first` is a result of `decide`.
+    fn choose(
+        &self,
+        at: &str,
+        first: &Call,
+        decide: impl Fn(&KernelTables<'_>) -> Call,
+        steps: &mut Vec<Step>,
+    ) -> Result<Connected, Error> {
+        let Call { flow, query } = first;
+        let frontend = &query.frontend;
+        let count = usable(frontend);
+        let tables = self.service_tables();
+        let mut chosen = vec![query.backend];
+        for index in 1..count.min(BACKENDS_MAX) {
+            tables.force(index, count);
+            let other = decide(&tables).query.backend;
+            // The Service may have lost its backends meanwhile.
+            if !other.addr.is_none() && !chosen.contains(&other) {
+                chosen.push(other);
+            }
+        }
+
+        let row = query.backend.row;
+        let mut entries = vec![entry(SVC.name, &query.key, frontend)];
+        entries.extend(self.rows.get(row).map(|it| entry(BACKENDS.name, &row, &it)));
+
+        let key = AffinityKey {
+            client: flow.src,
             service: frontend.service,
         };
-        let kept = if frontend.affinity_timeout_s == 0 {
-            None
+        let how = if count == 1 {
+            "its only backend".to_owned()
+        } else if chosen.len() > 1 {
+            format!("one of {count} backends {}", method(frontend))
+        } else if let Some(last) = self.kernel.maps[AFFINITY].get(&key)? {
+            entries.push(entry(AFFINITY.name, &key, &last));
+            "this client's previous backend".to_owned()
         } else {
-            self.kernel.maps[AFFINITY].get(&current)?
+            "the backend of this client's hash".to_owned()
         };
-        let is_kept = chosen.len() == 1 && count > 1;
-        entries.extend(
-            kept.filter(|_| is_kept)
-                .map(|kept| entry(AFFINITY.name, &current, &kept)),
-        );
-        let how = match (count, is_kept) {
-            (1, _) => "its only backend".to_owned(),
-            (_, true) if kept.is_none() && tables.hash.is_some() => {
-                "the backend of this client's hash".to_owned()
-            }
-            (_, true) => "this client's previous backend".to_owned(),
-            (count, false) => format!("one of {count} backends {}", method(&frontend)),
-        };
-        let end = |it: &Backend| {
-            SocketAddr::new(it.addr.into(), target_port(&key, Be16::new(port), it).get())
-        };
-        let to = end(&backend);
-        steps.push(step(
-            at,
-            &format!("Service {}, {how}: {to}", self.service_name(&frontend)),
-            entries,
-        ));
-        Ok(Ok(chosen.iter().map(|(_, backend)| end(backend)).collect()))
-    }
 
-    pub(super) fn wait_step(&self, at: &str, frontend: &Svc, entry: MapEntry) -> Step {
         let name = self.service_name(frontend);
-        step(
-            at,
-            &format!("Service {name} scales to zero, so the connection waits for a backend"),
-            vec![entry],
-        )
+        let decision = format!("Service {name}, {how}: {}", address(&query.backend));
+        steps.push(step(at, &decision, entries));
+        Ok(Connected::To(chosen.iter().map(address).collect()))
     }
 
-    pub(super) fn service_name(&self, frontend: &Svc) -> String {
-        let name = self.name(NAME_SERVICE, frontend.service);
-        // A cluster IP shares the external addresses' list if both traffic policies are Local.
-        let name = if is_cluster_ip(frontend) {
-            name.replace(" (external)", "")
-        } else {
-            name
-        };
-        if name.is_empty() {
-            format!("id {}", frontend.service)
-        } else {
-            name
-        }
-    }
-
-    /// The entries of a Service's address and port, as packets from there find it.
-    pub(super) fn service_entry(
+    /// Ends the explanation of a call that gets no backend.
+    fn refuse(
         &self,
-        to: SocketAddr,
-        proto: u8,
-        inside: bool,
-    ) -> Option<(Svc, MapEntry)> {
-        let mut key = service_key(to, proto);
-        let mut frontend = Svc::default();
-        find(&self.lookup(inside, false), &mut key, &mut frontend)
-            .then(|| (frontend, entry(SVC.name, &key, &frontend)))
+        at: &str,
+        call: &Call,
+        why: Decision,
+        steps: &mut Vec<Step>,
+    ) -> Result<Connected, Error> {
+        let Call { flow, query } = call;
+        let asked = destination(flow);
+        let frontend = &query.frontend;
+        let found = entry(SVC.name, &query.key, frontend);
+
+        let (cause, reason) = match why {
+            Decision::ClosedPort => {
+                let key = SvcKey::address(flow.dst);
+                let value = self.kernel.maps[SVC].get(&key)?.unwrap_or_default();
+                let decision = "the Service IP does not expose this port";
+                steps.push(step(at, decision, vec![entry(SVC.name, &key, &value)]));
+                return Ok(Connected::Ended(refused(asked, Metric::Rejected)));
+            }
+            Decision::Wait => {
+                steps.push(self.wait_step(at, frontend, found));
+                return Ok(Connected::Ended(Outcome {
+                    verdict: Verdict::Waits,
+                    ..refused(asked, Metric::Waiting)
+                }));
+            }
+            Decision::NoBackend if frontend.flags.contains(SvcFlags::REMOTE_ONLY) => (
+                "has the traffic policy Local and no backend on this node",
+                Metric::DropNoBackend,
+            ),
+            Decision::NoBackend => ("has no backend", Metric::DropNoBackend),
+            _ => (
+                "has backend rows of another Service",
+                Metric::DropBackendRace,
+            ),
+        };
+
+        // The `connect` of such a socket succeeds.
+        let what = if flow.proto == PROTO_UDP && why == Decision::NoBackend {
+            "datagrams are"
+        } else {
+            "the call is"
+        };
+        let name = self.service_name(frontend);
+        let decision = format!("Service {name} {cause}, so {what} refused");
+        steps.push(step(at, &decision, vec![found]));
+        Ok(Connected::Ended(refused(asked, reason)))
     }
 
-    /// The client's identity for session affinity: its netns cookie. Without a namespace path, the
-    /// client counts as new.
-    fn client(&self, origin: &Origin) -> Ip {
-        let cookie = match origin {
-            Origin::Pod(_, address) | Origin::ForeignPod(address) => {
-                let netns = self.around.netns.get(address);
-                netns
-                    .and_then(|netns| in_netns(netns, probe::netns_cookie))
-                    .and_then(Result::ok)
-                    .unwrap_or_default()
+    fn new_socket(&self, origin: &Origin) -> Result<NewSocket, Error> {
+        let pods = &self.kernel.maps[POD_NETNS];
+        // A namespace whose cookie is unknown counts as a new client.
+        let netns = match origin {
+            Origin::Pod(own, _) => {
+                let mut entries = pods.dump()?.into_iter();
+                let found = entries.find(|(_, pod)| pod.endpoint == own.id);
+                found.map_or(0, |(cookie, _)| cookie)
+            }
+            Origin::ForeignPod(address) => {
+                let path = self.around.netns.get(address);
+                let cookie = path.and_then(|path| in_netns(path, probe::netns_cookie));
+                cookie.and_then(Result::ok).unwrap_or(0)
             }
             Origin::Node | Origin::Outside(..) => self.config.netns_cookie,
         };
-        Ip::of_cookie(cookie)
+
+        Ok(NewSocket {
+            netns,
+            pod: pods.get(&netns)?.unwrap_or_default(),
+            is_in_pods_cgroup: matches!(origin, Origin::Pod(..)),
+            deferral: Cell::new(Deferral::None),
+        })
     }
+}
+
+impl Socket for NewSocket {
+    fn netns(&self) -> u64 {
+        self.netns
+    }
+
+    fn pod(&self, _netns: u64) -> PodNetns {
+        self.pod
+    }
+
+    fn is_in_cgroup(&self, _id: u64) -> bool {
+        self.is_in_pods_cgroup
+    }
+
+    fn is_daemon(&self) -> bool {
+        false
+    }
+
+    fn was_translated(&self) -> bool {
+        false
+    }
+
+    fn is_inherited(&self, _flow: &Tuple) -> bool {
+        false
+    }
+
+    fn recall(&self, _call: &mut Call) {}
+
+    fn deferral<T: FrontendTables>(&self, tables: &T, flow: &Tuple, connects: bool) -> Deferral {
+        self.deferral.set(deferral(tables, self, flow, connects));
+        self.deferral.get()
+    }
+}
+
+impl Caller for NewFlow {
+    fn query(&mut self) -> (&Tuple, &mut Query) {
+        (&self.0.flow, &mut self.0.query)
+    }
+
+    fn opens(&self) -> bool {
+        true
+    }
+
+    fn has_timed_out(&self) -> bool {
+        false
+    }
+
+    fn screen(&mut self, found: Decision) -> Decision {
+        found
+    }
+
+    fn recall(&mut self) {}
+}
+
+fn new_call(question: &Question) -> Call {
+    let flow = Tuple {
+        dst: Ip::from(question.destination),
+        dst_port: Be16::new(question.port),
+        proto: question.proto,
+        ..Tuple::default()
+    };
+    Call {
+        flow,
+        query: Query::default(),
+    }
+}
+
+fn destination(flow: &Tuple) -> SocketAddr {
+    SocketAddr::new(flow.dst.into(), flow.dst_port.get())
+}
+
+fn address(backend: &Target) -> SocketAddr {
+    SocketAddr::new(backend.addr.into(), backend.port.get())
 }
 
 /// How the backend of a socket is chosen, if no hash decides.
@@ -422,13 +355,6 @@ fn method(frontend: &Svc) -> String {
     )
 }
 
-/// Whether a frontend serves only clients inside the cluster.
-pub(super) const fn is_cluster_ip(frontend: &Svc) -> bool {
-    !frontend
-        .flags
-        .intersects(SvcFlags::NODE_PORT.union(SvcFlags::EXTERNAL))
-}
-
 /// The program that handles `connect` to an address.
 pub(super) const fn program(destination: IpAddr) -> &'static str {
     if destination.is_ipv4() {
@@ -438,24 +364,20 @@ pub(super) const fn program(destination: IpAddr) -> &'static str {
     }
 }
 
-fn service_key(to: SocketAddr, proto: u8) -> SvcKey {
-    SvcKey {
-        addr: to.ip().into(),
-        port: Be16::new(to.port()),
-        proto,
-        scope: SCOPE_EXTERNAL,
-    }
-}
-
-/// The call fails before there is a packet.
-fn refused(asked: SocketAddr, reason: Metric) -> Outcome {
+/// The source of a socket that has no address yet.
+fn unbound(asked: SocketAddr) -> SocketAddr {
     let any: IpAddr = if asked.is_ipv4() {
         [0; 4].into()
     } else {
         [0; 16].into()
     };
+    SocketAddr::new(any, 0)
+}
+
+/// The call fails before there is a packet.
+fn refused(asked: SocketAddr, reason: Metric) -> Outcome {
     Outcome {
         verdict: Verdict::Refused,
-        ..stopped(SocketAddr::new(any, 0), asked, reason.name())
+        ..stopped(unbound(asked), asked, reason.name())
     }
 }

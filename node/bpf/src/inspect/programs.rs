@@ -11,6 +11,7 @@ use crate::kernel::sys::{self, TCX_EGRESS, TCX_INGRESS};
 use crate::loader::attach::{
     AT_NETKIT, LINK_CGROUP, LINK_CLSACT, LINK_NETKIT, LINK_TCX, LINK_XDP, find, link_info,
 };
+use crate::loader::load::Programs;
 
 /// An attached program.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,16 +110,40 @@ impl Inspector {
             .and_then(|link| link.ok_or_else(missing))
             .context(what)?;
         let program = sys::program_by_id(info.prog_id).context(what)?;
-        let mut context = sys::RunContext::default();
 
-        if info.kind == LINK_XDP {
-            context[sys::XDP_DATA_END] = packet.len() as u32;
-            context[sys::XDP_INGRESS_IFINDEX] = ifindex;
+        let context = if info.kind == LINK_XDP {
+            xdp_context(packet, ifindex)
         } else {
+            let mut context = sys::RunContext::default();
             context[sys::SKB_IFINDEX] = ifindex;
-        }
+            context
+        };
         sys::test_run(program.as_fd(), packet, &context, times).context(what)
     }
+
+    /// As [`Inspector::test_run`], for an XDP program that is not attached. It is loaded with the
+    /// node's maps.
+    ///
+    /// # Errors
+    /// The kernel rejects the program, or the frame is too short.
+    pub fn test_run_xdp(
+        &self,
+        name: &str,
+        packet: &mut Vec<u8>,
+        ifindex: u32,
+    ) -> Result<i32, Error> {
+        let programs = Programs::load_some(&self.pins, |other| other == name)?;
+        let context = xdp_context(packet, ifindex);
+        let ran = sys::test_run(programs.get(name).as_fd(), packet, &context, 1);
+        Ok(ran.context(|| format!("run program {name}"))?.0)
+    }
+}
+
+fn xdp_context(packet: &[u8], ifindex: u32) -> sys::RunContext {
+    let mut context = sys::RunContext::default();
+    context[sys::XDP_DATA_END] = packet.len() as u32;
+    context[sys::XDP_INGRESS_IFINDEX] = ifindex;
+    context
 }
 
 /// `None` if the program was detached just now.

@@ -41,7 +41,10 @@ impl Programs {
             }
         }
 
-        let programs = Self::load_some(pins, |name| foreign_pods || !name.starts_with("foreign_"))?;
+        let is_needed = |name: &str| {
+            !name.starts_with("test_") && (foreign_pods || !name.starts_with("foreign_"))
+        };
+        let programs = Self::load_some(pins, is_needed)?;
         // The object may have been built with another version of `skep-abi`.
         for spec in &MAPS {
             pins.require_map(spec)?;

@@ -387,6 +387,54 @@ fn a_flood_is_dropped_and_explain_wakes_nothing() {
     assert!(node.counter(Metric::DropWaitFull) > 0);
 }
 
+/// Such connections are translated per packet, where the client is its address and not its network
+/// namespace.
+#[test]
+fn explain_names_the_backend_of_a_client_with_session_affinity() {
+    let cluster = start(RoutingMode::Native);
+    let node = &cluster.nodes[0];
+    let pods = [cluster.pod(0, 1), cluster.pod(1, 0), cluster.pod(1, 1)];
+    let backends = pods.map(|pod| backend(pod.addresses[0], POD_PORT));
+    let frontends = [cluster_ip(vip(0).ip(), 80)];
+    let mut change = service("web", Protocol::Tcp, &frontends, &backends);
+    let Change::Set(spec) = &mut change else {
+        unreachable!()
+    };
+    let spec = Arc::make_mut(spec);
+    spec.affinity_timeout_s = 3_600;
+    spec.options.sleep = Some(Sleep {
+        idle_s: 1,
+        wake_timeout_s: 1,
+        phase: Phase::Awake,
+        since_s: 0,
+    });
+    node.datapath().apply_services(&[change]).unwrap();
+
+    let client = cluster.pod(0, 0);
+    for (netns, source) in [
+        (&client.netns, Some(client.addresses[0])),
+        (&*node.netns, None),
+    ] {
+        let (name, ..) = node.inside(|| call_at(netns, vip(0))).unwrap();
+        let server = pods.iter().find(|pod| pod.name == name).unwrap();
+
+        let question = Question {
+            source,
+            destination: vip(0).ip(),
+            port: 80,
+            proto: PROTO_TCP,
+            has_socket: true,
+        };
+        let explain = || {
+            let around = ExplainContext::default();
+            Explainer::open(&node.datapath().inspect(), &around)?.explain(&question)
+        };
+        let answer = node.netns.enter(explain).unwrap().unwrap();
+        assert_eq!(answer.outcome.destination.ip(), server.addresses[0]);
+        assert_eq!(answer.others, [], "{answer:#?}");
+    }
+}
+
 #[test]
 fn with_direct_server_return_a_datagram_waits_at_both_nodes_if_its_source_is_allowed() {
     for routing in [RoutingMode::Native, RoutingMode::Vxlan] {

@@ -4,8 +4,10 @@ use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
 
+use skep_abi::PROTO_TCP;
 use skep_bpf::{
-    Datapath, Error, InterfaceSpec, Options, Phase, disable_kube_proxy_rules, has_kube_proxy_rules,
+    Datapath, Error, ExplainContext, Explainer, Explanation, InterfaceSpec, Options, Phase,
+    Question, disable_kube_proxy_rules, has_kube_proxy_rules,
 };
 use skep_netmodel::{Backend, BackendState, Protocol};
 use skep_netns::{
@@ -229,6 +231,49 @@ fn a_sidecar_sees_cluster_ips_and_reaches_their_backends() {
         datapath.sync_per_packet_pods(pods, &HashSet::new())
     });
     assert_eq!(call(&pod.netns).0, "pod2");
+}
+
+#[test]
+fn explain_follows_the_socket_programs_for_a_sidecar_and_during_a_drain() {
+    let world = observing();
+    let pods = world.pods.iter();
+    let around = ExplainContext {
+        netns: pods
+            .map(|it| (it.address.into(), it.netns.path()))
+            .collect(),
+        policies: None,
+    };
+    let explain = |pod: usize| {
+        let question = Question {
+            source: Some(world.pods[pod].address.into()),
+            destination: (*VIP.ip()).into(),
+            port: VIP.port(),
+            proto: PROTO_TCP,
+            has_socket: true,
+        };
+        on_node(&world, |datapath, _| {
+            Explainer::open(&datapath.inspect(), &around)?.explain(&question)
+        })
+    };
+    let translator = |answer: &Explanation| {
+        let mut steps = answer.steps.iter();
+        let found = steps.find(|step| step.decision.contains("its only backend"));
+        found.map(|step| step.at.clone())
+    };
+
+    let meshed = HashSet::from([world.pods[0].address.into()]);
+    on_node(&world, |datapath, pods| datapath.serve(pods, &meshed));
+    for (pod, program) in [(0, "foreign_egress"), (1, "connect4")] {
+        let answer = explain(pod);
+        assert_eq!(translator(&answer).as_deref(), Some(program), "{answer:#?}");
+        assert_eq!(answer.outcome.destination.ip(), world.pods[2].address);
+    }
+
+    world.datapath().drain().unwrap();
+    let answer = explain(1);
+    assert_eq!(translator(&answer), None);
+    assert_eq!(answer.outcome.receiver, "kube-proxy");
+    assert_eq!(call_at(&world.pods[0].netns, VIP.into()).unwrap().0, "pod1");
 }
 
 #[test]

@@ -1,15 +1,17 @@
 //! XDP forwarding.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::IntoRawFd as _;
 
 use skep_abi::Metric;
 use skep_bpf::Xdp;
 use skep_cni::Uplink;
+use skep_logic::{ETH_LEN, Flow, IpHeader};
 use skep_netmodel::{Backend, Protocol, RoutingMode};
 use skep_netns::{
-    Cluster, INTERFACE, Offload, POD_PORT, Setup, ask, backend, call_at, datagrams_at, moved,
-    node_port, service, set_offload, there_and_back, xdp_pass_all,
+    Cluster, Crafted, INTERFACE, OUTSIDE, Offload, POD_PORT, Setup, ask, backend, call_at,
+    datagrams_at, moved, node_port, service, set_offload, there_and_back, xdp_pass_all,
 };
 use skep_testkit::packet::{Ends, Packets};
 
@@ -255,7 +257,7 @@ fn xdp_and_tcx_forward_identical_packets() {
         );
     }
     let mut addresses = node.spec.addresses.clone();
-    addresses.extend([skep_netns::OUTSIDE, skep_netns::OUTSIDE_V6]);
+    addresses.extend([OUTSIDE, skep_netns::OUTSIDE_V6]);
     addresses.extend::<[IpAddr; 2]>(cluster.pod(1, 0).addresses);
     let ends = Ends {
         macs: [[2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]],
@@ -302,4 +304,47 @@ fn xdp_and_tcx_forward_identical_packets() {
     };
     node.netns.enter(run).unwrap();
     assert!(sent_on > 250, "{sent_on}");
+}
+
+/// The stages that open a connection to a Service need no socket buffer.
+#[test]
+fn a_syn_is_balanced_from_an_xdp_context() {
+    let cluster = wired();
+    let node = &cluster.nodes[0];
+    let backends = [0, 1].map(|pod| cluster.pod(1, pod).addresses);
+    serve(&cluster, |family| {
+        Vec::from(backends.map(|addresses| backend(addresses[family], POD_PORT)))
+    });
+    // XDP needs the neighbor.
+    skep_netns::call(&node.netns, backends[0][0]).unwrap();
+
+    let kernel = node.datapath().inspect();
+    let frontend = SocketAddr::new(node.spec.addresses[0], PORT);
+    let open = |client_port| {
+        let ifindex = nix::net::if_::if_nametoindex(INTERFACE).unwrap();
+        let syn = Crafted::at_uplink("host_ingress", (OUTSIDE, client_port), frontend, "S");
+        let mut by_xdp = syn.frame();
+        let verdict = kernel.test_run_xdp("test_xdp_open", &mut by_xdp, ifindex);
+        assert_eq!(verdict.unwrap(), XDP_TX);
+
+        // tc finds the connection that XDP has opened, with its backend and its source port.
+        let by_tc = syn.run(&kernel).unwrap();
+        assert_eq!(by_tc[ETH_LEN..], by_xdp[ETH_LEN..]);
+
+        let ip = IpHeader::parse(&by_xdp).unwrap().unwrap();
+        let tuple = Flow::parse(&by_xdp, &ip).tuple;
+        assert_eq!(IpAddr::from(tuple.src), frontend.ip());
+        assert_eq!(tuple.dst_port.get(), POD_PORT);
+        IpAddr::from(tuple.dst)
+    };
+
+    // One of two backends is missed by 32 connections with a chance of one in two billion.
+    let mut reached = BTreeSet::new();
+    for client_port in 40_000..40_032 {
+        reached.insert(node.netns.enter(|| open(client_port)).unwrap());
+        if reached.len() == backends.len() {
+            break;
+        }
+    }
+    assert_eq!(reached, backends.map(|addresses| addresses[0]).into());
 }

@@ -5,10 +5,12 @@ use skep_abi::{
     REASON_ALLOWED, ZONE_NODE,
 };
 use skep_global::global;
-use skep_logic::{TCP_RST, Transport, Verdict, denied, evaluate, verdict_stamp};
+use skep_logic::{
+    TCP_RST, Transport, Verdict, copy, copy_reversed, denied, evaluate, verdict_stamp,
+};
 
 use crate::context::Context;
-use crate::kernel::skb::Skb;
+use crate::kernel::packet::AnyPacket;
 use crate::kernel::socket::{has_listener, is_connected};
 use crate::maps::count;
 use crate::observe::event::report_packet;
@@ -27,7 +29,8 @@ pub fn is_allowed(cx: &Context) -> bool {
 
 /// Evaluates the policies for the ends in `cx.search`, and keeps the verdict.
 #[inline(always)]
-pub fn evaluate_policy(skb: Skb, cx: &mut Context) -> Step {
+pub fn evaluate_policy(packet: impl AnyPacket, cx: &mut Context) -> Step {
+    // Rules need the ports.
     drop_if(
         cx.flow.transport == Transport::Truncated,
         Metric::DropMalformed,
@@ -40,7 +43,9 @@ pub fn evaluate_policy(skb: Skb, cx: &mut Context) -> Step {
     if cx.flow.transport == Transport::Error {
         return evaluate_icmp_error(cx);
     }
-    let verdict = evaluate_flow(skb, cx);
+    let verdict = evaluate_flow(packet, cx);
+
+    // A denied SYN may be forged, and says nothing about the open connection.
     if verdict.is_err() && !cx.flow.is_syn() {
         demote_connection(&cx.conn);
     }
@@ -48,7 +53,7 @@ pub fn evaluate_policy(skb: Skb, cx: &mut Context) -> Step {
 }
 
 #[global]
-fn evaluate_flow(skb: Skb, cx: &mut Context) -> Step {
+fn evaluate_flow(packet: impl AnyPacket, cx: &mut Context) -> Step {
     let goes_on = !cx.conn.is(CtKind::NONE) && !cx.flow.is_syn();
     let current = if goes_on {
         cx.conn.verdict(cx.generation)
@@ -59,12 +64,15 @@ fn evaluate_flow(skb: Skb, cx: &mut Context) -> Step {
         current == CtVerdict::DENIED,
         reason(cx, denied(&cx.search.dst)),
     )?;
+
+    // Rules apply in the direction in which the connection was opened.
     let opener = match goes_on {
         true if cx.conn.is_reply() => Opener::Destination,
-        false if cx.ip.proto == PROTO_TCP && !cx.flow.opens => find_opener(skb, cx),
+        false if cx.ip.proto == PROTO_TCP && !cx.flow.opens => find_opener(packet, cx),
         _ => Opener::Source,
     };
-    cx.key.set(&cx.flow.tuple);
+
+    cx.policy_tuple.set(&cx.flow.tuple);
     cx.search.is_open = current.contains(CtVerdict::ALLOWED);
     let is_picked_up = if goes_on {
         cx.conn.entry.flags.contains(CtEntryFlags::PICKED_UP)
@@ -73,6 +81,9 @@ fn evaluate_flow(skb: Skb, cx: &mut Context) -> Step {
     };
     cx.search.is_guessed = is_picked_up && cx.flow.tuple.zone != ZONE_NODE;
     let verdict = evaluate_policies(cx, opener);
+
+    // A SYN against the direction of an entry opens another connection, so its verdict must not be
+    // stored there.
     let is_new_direction = cx.conn.is_reply() && !goes_on;
     if goes_on || (verdict.is_ok() && !cx.conn.is(CtKind::NONE) && !is_new_direction) {
         let stamp = verdict_stamp(cx.generation, cx.conn.entry.serial);
@@ -89,10 +100,13 @@ fn evaluate_flow(skb: Skb, cx: &mut Context) -> Step {
     if cx.conn.is(CtKind::PLAIN) {
         cx.conn.release();
     }
+
+    // A RST needs no entry, because no packet follows it.
     if !cx.conn.is(CtKind::NONE) || cx.flow.tcp_flags & TCP_RST != 0 {
         return Ok(());
     }
-    track::prepare(skb, cx, CtKind::PLAIN.0, opener == Opener::Destination);
+
+    track::prepare(cx, CtKind::PLAIN, opener);
     cx.new.verdict = CtVerdict::ALLOWED;
     cx.conn.entry.flags |=
         CtEntryFlags::ONE_WAY.when(cx.search.dst.flags.contains(EndpointFlags::FRONTEND));
@@ -104,24 +118,34 @@ fn evaluate_flow(skb: Skb, cx: &mut Context) -> Step {
 /// An ICMP error passes if the connection that it is about does, or else like any ICMP packet.
 #[global]
 fn evaluate_icmp_error(cx: &mut Context) -> Step {
+    copy_reversed(&mut cx.policy_tuple, &cx.flow.tuple);
+    copy(&mut cx.quoted_conn, &cx.conn);
     // The host stack sees a packet before it is masqueraded, when its replies have no key.
-    (cx.key, cx.clash) = (cx.flow.tuple.reversed(), cx.conn);
-    if (!cx.clash.is(CtKind::NONE)
-        || (cx.search.is_from_stack && find_connection(&cx.key, &mut cx.clash, cx.now)))
-        && cx.clash.verdict(cx.generation).contains(CtVerdict::ALLOWED)
+    let is_tracked = !cx.quoted_conn.is(CtKind::NONE)
+        || (cx.search.is_from_stack
+            && find_connection(&cx.policy_tuple, &mut cx.quoted_conn, cx.now));
+    if is_tracked
+        && cx
+            .quoted_conn
+            .verdict(cx.generation)
+            .contains(CtVerdict::ALLOWED)
     {
         return Ok(());
     }
-    (cx.key.src, cx.key.dst, cx.key.proto) = (cx.ip.src, cx.ip.dst, cx.ip.proto);
-    (cx.search.is_open, cx.search.is_guessed) = (false, false);
+
+    copy(&mut cx.policy_tuple.src, &cx.ip.src);
+    copy(&mut cx.policy_tuple.dst, &cx.ip.dst);
+    cx.policy_tuple.proto = cx.ip.proto;
+    cx.search.is_open = false;
+    cx.search.is_guessed = false;
     evaluate_policies(cx, Opener::Source)
 }
 
-/// The verdict on a packet with the tuple `cx.key`.
+/// The verdict on a packet with the tuple `cx.policy_tuple`.
 #[global]
 fn evaluate_policies(cx: &mut Context, opener: Opener) -> Step {
     let by_source = (opener != Opener::Unknown).then_some(opener == Opener::Source);
-    let verdict = evaluate(&Rules, &cx.key, by_source, &mut cx.search);
+    let verdict = evaluate(&Rules, &cx.policy_tuple, by_source, &mut cx.search);
     drop_if(verdict != Verdict::Pass, reason(cx, verdict))?;
     if cx.search.audit != Verdict::Pass {
         count(Metric::PolicyAudited);
@@ -146,15 +170,17 @@ fn reason(cx: &Context, verdict: Verdict) -> Metric {
 /// Guesses who opened a TCP connection that is older than the policies. Each selected local end
 /// is asked, and two must agree, so that no pod decides which of another's rules apply.
 #[global]
-fn find_opener(skb: Skb, cx: &mut Context) -> Opener {
+fn find_opener(packet: impl AnyPacket, cx: &mut Context) -> Opener {
     if cx.search.dst.flags.contains(EndpointFlags::FRONTEND) {
         return Opener::Source;
     }
+
+    // The source is not a selected local end, so only the destination can tell.
     if cx.search.src.netns == 0 || cx.search.src.flags.is_empty() {
-        return ask_sockets(skb, cx, false);
+        return ask_sockets(packet, cx, false);
     }
-    let opener = ask_sockets(skb, cx, true);
-    if cx.search.dst.flags.is_empty() || ask_sockets(skb, cx, false) == opener {
+    let opener = ask_sockets(packet, cx, true);
+    if cx.search.dst.flags.is_empty() || ask_sockets(packet, cx, false) == opener {
         opener
     } else {
         Opener::Unknown
@@ -163,21 +189,22 @@ fn find_opener(skb: Skb, cx: &mut Context) -> Opener {
 
 /// An end has accepted the connection if a socket still listens at its port.
 #[inline(always)]
-fn ask_sockets(skb: Skb, cx: &mut Context, is_source: bool) -> Opener {
+fn ask_sockets(packet: impl AnyPacket, cx: &mut Context, is_source: bool) -> Opener {
     let netns = if is_source {
         cx.search.src.netns
     } else {
         cx.search.dst.netns
     };
-    cx.key = if is_source {
-        cx.flow.tuple.reversed()
+    if is_source {
+        copy_reversed(&mut cx.socket_tuple, &cx.flow.tuple);
     } else {
-        cx.flow.tuple
-    };
-    if netns == 0 || !is_connected(skb, netns, &cx.key) {
+        cx.socket_tuple.set(&cx.flow.tuple);
+    }
+
+    if netns == 0 || !is_connected(packet, netns, &cx.socket_tuple) {
         return Opener::Unknown;
     }
-    if has_listener(skb, netns, &mut cx.key) == is_source {
+    if has_listener(packet, netns, &mut cx.socket_tuple) == is_source {
         Opener::Destination
     } else {
         Opener::Source

@@ -1,114 +1,314 @@
 //! Per-packet load balancing, for traffic that no socket hook has translated: from outside, and
 //! from pods whose sockets the hooks do not see or leave alone.
+//!
+//! [`skep_logic::decide`] chooses the backend. This stage opens the connection, and neither changes
+//! nor sends the packet.
 
-mod sleep;
+mod caller;
 
-use aya_ebpf::btf_maps::lpm_trie::Key;
+use skep_abi::PROTO_ICMP;
 use skep_abi::{
-    Be16, ConfigFlags, CtCache, CtEntryFlags, CtKind, CtStatusFlags, CtTransport, FlowVerdict,
-    Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP, REASON_UNKNOWN_BACKEND,
-    REASON_UNKNOWN_PORT, RemoteFlags, SCOPE_EXTERNAL, Source, SvcFlags, SvcKey, TcProgram,
+    ConfigFlags, CtCache, CtEntryFlags, CtKind, CtStatusFlags, CtTransport, FlowVerdict, Metric,
+    PROTO_ICMPV6, PROTO_TCP, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, RemoteFlags, SvcFlags,
+    SvcKey,
 };
 use skep_global::global;
 use skep_logic::{
-    Cause, Part, Previous, Selection, Transport, find, find_internal, flow_hash, hashed_port,
-    is_certain, is_hashed, is_in_place, is_service_address, pick, target_port,
+    Client, Decision, FrontendTables as _, ON_LINK_HOPS, Part, Tables as _, Transport, copy,
+    copy_reversed, is_in_place, is_service_address,
 };
 
-pub use self::sleep::connect_for_host;
-use crate::context::Context;
-use crate::kernel::fib::ANY_LEN;
-use crate::kernel::skb::Skb;
-use crate::kernel::socket::{NODE_NETNS, socket_state};
-use crate::maps::{SOURCES, SVC, SealedMap as _, config};
+use self::caller::{decide_packet, recall_backend, screen_external, screen_missing};
+use crate::context::{Context, Destination, PortPolicy};
+use crate::kernel::packet::AnyPacket;
+use crate::kernel::socket::find_called_address;
+use crate::maps::{ENDPOINTS, SealedMap as _, config};
+use crate::nexthop::{DSR_HOPS, find_source, find_via};
 use crate::observe::event::report_packet;
 use crate::observe::stats::{FLOW, REFUSED, add_stat};
-use crate::pipeline::{classify, route, track};
-use crate::rare::answer::{echo, reject};
-use crate::rare::wait::hand_over;
-use crate::step::Step;
-use crate::table::address::{
-    find_egress, find_interface, is_of_stack, is_pods, is_secondary, remote_flags,
-};
+use crate::pipeline::classify;
+use crate::pipeline::track::{self, Opener};
+use crate::step::{Step, Stop};
+use crate::table::address::{find_egress, is_host_local, is_pod_ip, remote_flags};
 use crate::table::inherited::is_inherited;
 use crate::table::service::Services;
 
-/// The flags of a node port whose backends depend on the client.
-const SPLIT_NODE_PORT: SvcFlags = SvcFlags::NODE_PORT.union(SvcFlags::TWO_SCOPES);
-
-/// Result of [`find_service`] and [`pick_backend`].
-#[repr(u32)]
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Lookup {
-    /// The packet is not for a service, or its connection keeps its backend.
-    Unchanged,
-    /// `cx.picked` has the result.
-    Found,
-    /// The same, but the packet has come from an external interface to a cluster IP.
-    Internal,
-    /// The service IP does not expose this port.
-    OtherPort,
-    /// The client is not in `loadBalancerSourceRanges`.
-    SourceDenied,
-    /// The service has no backend for this client.
-    NoBackend,
-    /// Every attempt raced with an update.
-    Raced,
-    /// The connection is not tracked, and its backend cannot be determined.
-    UnknownBackend,
-    /// The packet waits for the service to wake.
-    Waits,
+/// Gives a local pod's packet for a Service a connection to a backend, or refuses it. With
+/// `picks_up`, a packet in the middle of a connection gets one too.
+#[inline(always)]
+pub fn balance_local(packet: impl AnyPacket, cx: &mut Context, picks_up: bool) -> Step {
+    if needs_decision(cx, picks_up)? {
+        open_local(packet, cx)?;
+    }
+    Ok(())
 }
 
-/// Gives a packet for a Service a connection to a backend, or refuses it. Datagrams and repeated
-/// SYNs keep their backend while the Service lists it.
+/// As [`balance_local`], for a packet from another host.
 #[inline(always)]
-pub fn balance(skb: Skb, cx: &mut Context) -> Step {
-    // A SYN is no reply, whatever was guessed about an earlier connection.
-    if cx.conn.is_reply() && !(cx.flow.is_syn() && cx.conn.is(CtKind::PLAIN)) {
-        return Ok(());
+pub fn balance_external(packet: impl AnyPacket, cx: &mut Context) -> Step {
+    if needs_decision(cx, true)? {
+        open_external(packet, cx)?;
     }
-    if !cx.flow.opens && !cx.conn.is(CtKind::NONE) {
-        return if !cx.conn.status.flags.contains(CtStatusFlags::ENDED) {
-            Ok(())
+    Ok(())
+}
+
+/// Gives a packet from the host to the wait address a connection to a backend. Its socket knows the
+/// Service (ADR 353).
+#[global]
+pub fn balance_diverted(packet: impl AnyPacket, cx: &mut Context) -> Step {
+    cx.diverted.set(&cx.flow.tuple);
+    if !restore_call(packet, cx) {
+        // The socket is gone, or has called another Service since.
+        return if cx.conn.is(CtKind::NONE) {
+            Err(Stop::CONSUMED)
         } else {
-            reject(skb, cx, Cause::PORT)
+            Ok(())
         };
     }
-    if cx.flow.opens || (cx.flow.is_midstream() && (cx.is_inbound() || cx.remote.is_empty())) {
-        connect_to_backend(skb, cx)
-    } else if cx.flow.transport == Transport::Error && cx.is_inbound() {
-        forward_error(skb, cx)
-    } else {
-        Ok(())
+
+    // No other owner of the wait address could take the packet.
+    let screen = |cx: &mut Context, found| match screen_missing(cx, found) {
+        Decision::Serve => Decision::Serve,
+        _ => Decision::ClosedPort,
+    };
+    let decision = decide_packet(packet, cx, Client::Local, screen);
+    if decision != Decision::Serve {
+        return refuse(cx, decision, packet.len());
     }
+    cx.flow.tuple.set(&cx.diverted);
+    if !prepare_connection(cx) {
+        return Ok(());
+    }
+
+    // The host keeps its address, and gets a port that none of its sockets has. A backend in the
+    // host network must reply to the wait address, since loopback has no program.
+    let entry = &mut cx.conn.entry;
+    let source = if is_host_local(&entry.to.dst) {
+        &cx.ip.dst
+    } else {
+        &cx.ip.src
+    };
+    copy(&mut entry.to.src, source);
+    entry.flags = CtEntryFlags::SNAT | CtEntryFlags::SLEEPS;
+    entry.ifindex = packet.ifindex();
+    track::add(packet, cx, PortPolicy::HOST)
+}
+
+/// Whether the packet is a router's error about a connection with direct server return, whose
+/// backend is on another node. Such an error may arrive at any node. `cx.via` is then the backend.
+#[inline(always)]
+pub fn is_error_for_other_node(packet: impl AnyPacket, cx: &mut Context) -> bool {
+    cx.flow.transport == Transport::Error
+        && cx.conn.is(CtKind::NONE)
+        && find_remote_dsr_backend(packet, cx)
+}
+
+/// Whether the Service still admits the packet's client, and lists its backend in the same row.
+#[global]
+pub fn is_backend_listed(cx: &mut Context) -> bool {
+    cx.query.client = Client::External;
+    if Services.lookup(&cx.flow.tuple, &mut cx.query) != Decision::Serve {
+        return false;
+    }
+    recall_backend(cx);
+    is_in_place(&Services, &cx.flow.tuple, &mut cx.query)
+}
+
+/// Whether a packet from outside that no frontend has taken is for a Service's external address,
+/// and for no one else.
+#[global]
+pub fn is_closed_external_port(cx: &mut Context) -> bool {
+    // Neighbors ask for the address by ICMPv6.
+    let is_discovery = cx.ip.proto == PROTO_ICMPV6
+        && cx.flow.transport == Transport::Portless
+        && cx.ip.hops() == ON_LINK_HOPS;
+    Services.has_frontend(&SvcKey::external_address(cx.ip.dst))
+        && !is_discovery
+        && !is_left_to_netfilter(cx)
+        // Another service proxy may know the connection.
+        && (cx.flow.opens || !cx.is_on(ConfigFlags::FOREIGN))
+        && !is_pod_ip(&cx.ip.dst)
+        && !find_egress(&cx.ip.src, &mut cx.egress)
+}
+
+/// Refuses a datagram of the host to a closed port of a cluster IP. Sockets refuse other calls, but
+/// no hook sees what a connected UDP socket sends.
+#[global]
+pub fn refuse_unknown_port(cx: &mut Context) -> Step {
+    if !is_service_address(&Services, cx.ip.dst) || !is_host_local(&cx.ip.src) {
+        return Ok(());
+    }
+    report_packet(cx, FlowVerdict::REFUSED, REASON_UNKNOWN_PORT);
+    Err(Stop::REFUSE)
+}
+
+/// Counts and reports a packet of `len` bytes that gets no backend, and asks for its answer.
+#[global]
+pub fn refuse(cx: &mut Context, why: Decision, len: u32) -> Step {
+    if !matches!(why, Decision::ClosedPort | Decision::UnknownBackend) {
+        cx.service = cx.query.frontend.service;
+    }
+
+    let reason = match why {
+        Decision::ClosedPort => {
+            let is_echo = cx.flow.opens && matches!(cx.ip.proto, PROTO_ICMP | PROTO_ICMPV6);
+            // The checksum of a fragmented echo request is not known.
+            if is_echo && cx.ip.part == Part::Whole {
+                return Err(Stop::ECHO);
+            }
+            REASON_UNKNOWN_PORT
+        }
+        Decision::UnknownBackend => REASON_UNKNOWN_BACKEND,
+        Decision::Wait => return Err(Stop::WAIT),
+        Decision::SourceDenied => return Err(Metric::DropSource.into()),
+        Decision::NoBackend => {
+            add_stat(cx.service, REFUSED, 0);
+            // Without an answer, a load balancer tries another node.
+            if cx.query.frontend.flags.contains(SvcFlags::REMOTE_ONLY) {
+                return Err(Metric::DropNoLocalBackend.into());
+            }
+            cx.count_by_number(Metric::DropNoBackend as u32, len);
+            Metric::DropNoBackend as u32
+        }
+        _ => return Err(Metric::DropBackendRace.into()),
+    };
+    report_packet(cx, FlowVerdict::REFUSED, reason);
+    Err(Stop::REFUSE)
+}
+
+/// Datagrams and repeated SYNs are decided again, so that they leave a backend that was removed.
+#[inline(always)]
+fn needs_decision(cx: &Context, picks_up: bool) -> Result<bool, Stop> {
+    // A SYN is no reply, whatever was guessed about an earlier connection.
+    if cx.conn.is_reply() && !(cx.flow.is_syn() && cx.conn.is(CtKind::PLAIN)) {
+        return Ok(false);
+    }
+    if !cx.flow.opens && !cx.conn.is(CtKind::NONE) {
+        // The daemon has removed the connection's backend.
+        return if cx.conn.status.flags.contains(CtStatusFlags::ENDED) {
+            Err(Stop::REFUSE)
+        } else {
+            Ok(false)
+        };
+    }
+    Ok((cx.flow.opens || (picks_up && cx.flow.is_midstream())) && !is_left_to_netfilter(cx))
 }
 
 #[global]
-fn connect_to_backend(skb: Skb, cx: &mut Context) -> Step {
-    if is_left_to_netfilter(cx) {
+fn open_local(packet: impl AnyPacket, cx: &mut Context) -> Step {
+    match decide_packet(packet, cx, Client::Local, screen_missing) {
+        Decision::Serve => {}
+        Decision::Pass => return Ok(()),
+        refused => return refuse(cx, refused, packet.len()),
+    }
+    if !prepare_connection(cx) {
         return Ok(());
     }
-    let mut found = find_service(cx);
-    if found != Lookup::Unchanged && cx.is_inbound() {
-        found = admit_inbound(skb, cx, found);
+
+    // A pod would drop a packet from its own address.
+    if cx.query.backend.addr == cx.ip.src {
+        use_node_address(cx);
     }
-    if found == Lookup::Found && cx.picked.frontend.flags.contains(SvcFlags::SLEEPS) {
-        found = sleep::admit_to_sleeper(skb, cx);
+    track::add(packet, cx, PortPolicy::POD)?;
+    note_opened(cx);
+    Ok(())
+}
+
+#[global]
+fn open_external(packet: impl AnyPacket, cx: &mut Context) -> Step {
+    let screen = |cx: &mut Context, found| screen_external(packet, cx, found);
+    match decide_packet(packet, cx, Client::External, screen) {
+        Decision::Serve => {}
+        Decision::Pass => return Ok(()),
+        refused => return refuse(cx, refused, packet.len()),
     }
-    if found == Lookup::Found {
-        found = pick_backend(skb, cx);
+    if !prepare_connection(cx) {
+        return Ok(());
     }
-    match found {
-        Lookup::Unchanged => return Ok(()),
-        Lookup::Found => {}
-        _ => return refuse(skb, cx, found),
+
+    // The backend sees the client's address if its replies pass this node anyway.
+    if !cx.is_to_pod() && !is_host_local(&cx.query.backend.addr) {
+        prepare_remote_backend(packet, cx);
+    }
+    track::add(packet, cx, PortPolicy::EXTERNAL)?;
+    note_opened(cx);
+    Ok(())
+}
+
+/// Prepares a connection to the chosen backend. Returns `false` if the packet already has one.
+#[global]
+fn prepare_connection(cx: &mut Context) -> bool {
+    let row = cx.query.backend.row;
+    if cx.query.is_unchanged() {
+        // All CPUs of the flow read this cache line, so only a change is written.
+        if cx.query.previous.row != row {
+            cx.conn.with_row(|it| it.cache = CtCache::of_backend(row));
+        }
+        return false;
     }
     if !cx.conn.is(CtKind::NONE) {
         cx.conn.release();
     }
-    prepare_connection(skb, cx);
-    track::add(skb, cx)?;
+
+    track::prepare(cx, CtKind::SERVICE, Opener::Source);
+    cx.new.cache = CtCache::of_backend(row);
+    cx.new.transport = CtTransport::of_socket(cx.sender_cookie);
+    let flags = cx.query.frontend.flags;
+    if flags.contains(SvcFlags::LEAST_CONNECTIONS) && cx.ip.proto == PROTO_TCP {
+        cx.new.status.flags |= CtStatusFlags::COUNTED;
+    }
+
+    let entry = &mut cx.conn.entry;
+    copy(&mut entry.to.dst, &cx.query.backend.addr);
+    entry.to.dst_port = cx.query.backend.port;
+    entry.service = cx.query.frontend.service;
+    entry.flags = CtEntryFlags::SLEEPS.when(flags.contains(SvcFlags::SLEEPS));
+    classify::destination(cx, Destination::Translated);
+    true
+}
+
+/// Makes sure that the replies of a backend on another host reach an external client: by direct
+/// server return, or else by SNAT.
+#[global]
+fn prepare_remote_backend(packet: impl AnyPacket, cx: &mut Context) {
+    if cx.query.frontend.flags.contains(SvcFlags::DSR) && cx.ip.hops() != DSR_HOPS {
+        copy(&mut cx.via, &cx.query.backend.addr);
+        if find_via(packet, cx) {
+            cx.conn.entry.kind = CtKind::DSR;
+            cx.conn.entry.flags = CtEntryFlags::ONE_WAY;
+            // The backend's node counts the connection.
+            cx.new.status.flags.remove(CtStatusFlags::COUNTED);
+            return;
+        }
+    }
+
+    // A backend outside the cluster sees the same address as from the node's own sockets.
+    let is_in_cluster =
+        remote_flags(&cx.query.backend.addr).intersects(RemoteFlags::PODS | RemoteFlags::NODE);
+    if !is_in_cluster && find_source(packet, cx, Destination::Translated, 0) {
+        copy(&mut cx.conn.entry.to.src, &cx.snat_addr);
+        cx.conn.entry.flags |= CtEntryFlags::SNAT;
+    } else {
+        use_node_address(cx);
+    }
+}
+
+/// Gives the prepared connection the address in the node's Node object as its source.
+#[inline(always)]
+fn use_node_address(cx: &mut Context) {
+    let Some(config) = config() else { return };
+    let own = if cx.ip.v4 {
+        &config.node_v4
+    } else {
+        &config.node_v6
+    };
+    copy(&mut cx.conn.entry.to.src, own);
+    cx.conn.entry.flags |= CtEntryFlags::SNAT;
+}
+
+#[inline(always)]
+fn note_opened(cx: &mut Context) {
+    // A connection that is picked up was counted before.
     if cx.flow.opens {
         track::note_handshake(cx);
         add_stat(cx.conn.entry.service, FLOW, 0);
@@ -116,7 +316,36 @@ fn connect_to_backend(skb: Skb, cx: &mut Context) -> Step {
             report_packet(cx, FlowVerdict::FORWARDED, 0);
         }
     }
-    Ok(())
+}
+
+#[global]
+fn find_remote_dsr_backend(packet: impl AnyPacket, cx: &mut Context) -> bool {
+    let screen = |cx: &mut Context, found| {
+        let has_dsr = cx.query.frontend.flags.contains(SvcFlags::DSR);
+        if has_dsr && !caller::may_be_known_elsewhere(cx) {
+            found
+        } else {
+            Decision::Pass
+        }
+    };
+    if decide_packet(packet, cx, Client::External, screen) != Decision::Serve {
+        return false;
+    }
+
+    copy(&mut cx.via, &cx.query.backend.addr);
+    !ENDPOINTS.contains(cx.via) && !is_host_local(&cx.via)
+}
+
+/// Replaces the flow's destination by the one that its socket has called.
+#[global]
+fn restore_call(packet: impl AnyPacket, cx: &mut Context) -> bool {
+    copy_reversed(&mut cx.socket_tuple, &cx.flow.tuple);
+    let is_found = find_called_address(packet, &cx.socket_tuple, &mut cx.flow.tuple);
+    // Only sockets reach node ports by loopback. The packet's source is an address of the node too.
+    if cx.flow.tuple.dst.is_loopback() {
+        copy(&mut cx.flow.tuple.dst, &cx.ip.src);
+    }
+    is_found
 }
 
 /// Whether kube-proxy's rules or one of their flows get the packet (ADR 349).
@@ -127,332 +356,10 @@ fn is_left_to_netfilter(cx: &Context) -> bool {
 
 #[global]
 fn is_for_kube_proxy(cx: &Context) -> bool {
+    // While `INHERITED` is incomplete, any open connection may be netfilter's.
     let is_unlisted = cx.is_on(ConfigFlags::JOINING) && !cx.flow.opens;
     cx.conn.is(CtKind::NONE)
         && (cx.is_on(ConfigFlags::DRAINING)
             || is_unlisted
             || (!cx.flow.is_syn() && is_inherited(&cx.flow.tuple)))
-}
-
-/// Adjusts the result of [`find_service`] for a packet that is not from a local pod.
-#[global]
-fn admit_inbound(skb: Skb, cx: &mut Context, found: Lookup) -> Lookup {
-    if cx.hook == TcProgram::HostIngress && is_secondary(skb.ifindex()) {
-        // Containers inside a pod with `hostNetwork` are behind a bridge of the host (ADR 298).
-        let is_served = found == Lookup::Internal
-            && find_interface(skb.ifindex(), &mut cx.interface)
-            && cx.interface.has_containers != 0;
-        return if is_served {
-            Lookup::Found
-        } else {
-            Lookup::Unchanged
-        };
-    }
-    let flags = cx.picked.frontend.flags;
-    let tuple = &cx.flow.tuple;
-    match found {
-        Lookup::Internal => Lookup::Unchanged,
-        Lookup::Found if !cx.conn.is(CtKind::NONE) => found,
-        // The policies of the pod's node have not seen the backend.
-        Lookup::Found if !cx.flow.opens && is_pods(&tuple.src) => Lookup::UnknownBackend,
-        Lookup::Found
-            if flags.contains(SvcFlags::EXTERNAL_IP)
-                && is_of_stack(&tuple.dst)
-                && socket_state(skb, NODE_NETNS, tuple) != 0 =>
-        {
-            Lookup::Unchanged
-        }
-        _ => found,
-    }
-}
-
-#[global]
-fn refuse(skb: Skb, cx: &mut Context, why: Lookup) -> Step {
-    if !matches!(why, Lookup::OtherPort | Lookup::UnknownBackend) {
-        cx.service = cx.picked.frontend.service;
-    }
-    let reason = match why {
-        // The checksum of a fragmented echo request is not known.
-        Lookup::OtherPort
-            if cx.flow.opens
-                && cx.ip.part == Part::Whole
-                && matches!(cx.ip.proto, PROTO_ICMP | PROTO_ICMPV6) =>
-        {
-            return echo(skb, cx);
-        }
-        Lookup::OtherPort => REASON_UNKNOWN_PORT,
-        Lookup::UnknownBackend => REASON_UNKNOWN_BACKEND,
-        Lookup::Waits => return hand_over(skb, cx),
-        Lookup::SourceDenied => return Err(Metric::DropSource.into()),
-        Lookup::NoBackend => {
-            add_stat(cx.service, REFUSED, 0);
-            // Without an answer, a load balancer tries another node.
-            if cx.picked.frontend.flags.contains(SvcFlags::REMOTE_ONLY) {
-                return Err(Metric::DropNoLocalBackend.into());
-            }
-            cx.count(skb, Metric::DropNoBackend);
-            Metric::DropNoBackend as u32
-        }
-        _ => return Err(Metric::DropBackendRace.into()),
-    };
-    report_packet(cx, FlowVerdict::REFUSED, reason);
-    reject(skb, cx, Cause::PORT)
-}
-
-/// Refuses a packet from outside for a closed port of a Service's external address. The host stack
-/// would send it back to the router, which has routed the address to this node.
-#[global]
-pub fn refuse_transit(skb: Skb, cx: &mut Context) -> Step {
-    // Neighbours ask for the address by ICMPv6.
-    let is_discovery = cx.ip.proto == PROTO_ICMPV6
-        && cx.flow.transport == Transport::Portless
-        && cx.ip.hops() == 255;
-    let loops = SVC.contains(SvcKey::external_address(cx.ip.dst))
-        && !is_discovery
-        && !is_left_to_netfilter(cx)
-        && (cx.flow.opens || !cx.is_on(ConfigFlags::FOREIGN))
-        && !is_pods(&cx.ip.dst)
-        && !find_egress(&cx.ip.src, &mut cx.egress)
-        && cx
-            .route
-            .ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN)
-            .find(skb, &cx.ip.dst, 0)
-        && (cx.route.fib.ifindex == skb.ifindex()
-            || !(is_secondary(skb.ifindex()) || route::has_own_route(skb, cx)));
-    if loops {
-        refuse(skb, cx, Lookup::OtherPort)
-    } else {
-        Ok(())
-    }
-}
-
-/// A router's error about a connection with direct server return may arrive at any node.
-#[global]
-fn forward_error(skb: Skb, cx: &mut Context) -> Step {
-    if find_service(cx) != Lookup::Found
-        || !cx.picked.frontend.flags.contains(SvcFlags::DSR)
-        || pick_backend(skb, cx) != Lookup::Found
-    {
-        return Ok(());
-    }
-    cx.conn.entry.to.dst = cx.picked.backend.addr;
-    classify::destination(cx, true);
-    if cx.is_to_pod() || is_of_stack(&cx.picked.backend.addr) {
-        classify::destination(cx, false);
-        return Ok(());
-    }
-    route::route_unchanged(skb, cx)
-}
-
-#[global]
-fn find_service(cx: &mut Context) -> Lookup {
-    let tuple = &cx.flow.tuple;
-    let services = Services {
-        is_inside: !cx.is_inbound(),
-        ..Services::OUTSIDE
-    };
-    cx.frontend = SvcKey {
-        addr: tuple.dst,
-        port: tuple.dst_port,
-        proto: tuple.proto,
-        scope: SCOPE_EXTERNAL,
-    };
-    // If another CNI manages the pod network, another service proxy may know the connection.
-    let may_be_known_elsewhere = !cx.flow.opens && cx.is_on(ConfigFlags::FOREIGN);
-    let frontend = &mut cx.picked.frontend;
-    if !find(&services, &mut cx.frontend, frontend) {
-        let is_refused = !may_be_known_elsewhere && is_service_address(&services, tuple.dst);
-        if !is_refused && matches!(cx.conn.entry.kind, CtKind::SERVICE | CtKind::DSR) {
-            cx.conn.release();
-        }
-        return if is_refused {
-            Lookup::OtherPort
-        } else {
-            Lookup::Unchanged
-        };
-    }
-    if services.is_inside {
-        return Lookup::Found;
-    }
-    // A pod is inside the cluster, also if its own node has not translated the node port.
-    if frontend.flags.contains(SPLIT_NODE_PORT)
-        && is_pods(&tuple.src)
-        && !find_internal(&services, &mut cx.frontend, frontend)
-    {
-        return Lookup::Raced;
-    }
-    if may_be_known_elsewhere && !is_hashed(frontend, false) {
-        return Lookup::Unchanged;
-    }
-    if !frontend
-        .flags
-        .intersects(SvcFlags::NODE_PORT | SvcFlags::EXTERNAL)
-    {
-        return Lookup::Internal;
-    }
-    let client = || {
-        Key::new(
-            Source::BITS,
-            Source {
-                service: frontend.service,
-                addr: tuple.src,
-            },
-        )
-    };
-    if !frontend.flags.contains(SvcFlags::SOURCES) || SOURCES.get(&client()).is_some() {
-        Lookup::Found
-    } else {
-        Lookup::SourceDenied
-    }
-}
-
-/// The backend of the packet's connection, if that is to the service in `cx.picked`.
-#[inline(always)]
-fn previous(cx: &Context) -> Previous {
-    let entry = &cx.conn.entry;
-    let known = !cx.conn.is(CtKind::NONE) && entry.service == cx.picked.frontend.service;
-    let row = if known {
-        cx.conn.with_row(|row| row.cache.backend())
-    } else {
-        0
-    };
-    let port = if cx.frontend.port == cx.flow.tuple.dst_port {
-        entry.to.dst_port
-    } else {
-        Be16::new(0)
-    };
-    Previous {
-        known,
-        is_of_other_socket: false,
-        addr: entry.to.dst,
-        port,
-        row,
-    }
-}
-
-/// The socket of a pod's datagram, in the form of [`CtTransport::socket`]; 0 for other packets.
-#[inline(always)]
-fn sending_socket(skb: Skb, cx: &Context) -> u32 {
-    let is_datagram = cx.ip.proto == PROTO_UDP && cx.is_from_pod();
-    let cookie = if is_datagram {
-        skb.socket_cookie(cx.flow.tuple.src_port)
-    } else {
-        0
-    };
-    cookie as u32
-}
-
-/// Records the socket of a tracked flow, and returns whether it replaces another (ADR 363).
-#[inline(always)]
-fn note_socket(skb: Skb, cx: &Context) -> bool {
-    let socket = sending_socket(skb, cx);
-    let replace = |last: &mut u32| *last != socket && core::mem::replace(last, socket) != 0;
-    socket != 0
-        && cx.conn.is(CtKind::SERVICE)
-        && cx.conn.with_row(|row| replace(row.transport.socket_mut()))
-}
-
-/// Whether the Service still admits the packet's client, and lists its backend in the same row.
-#[global]
-pub fn is_backend_listed(cx: &mut Context) -> bool {
-    find_service(cx) == Lookup::Found
-        && is_in_place(&Services::OUTSIDE, &cx.picked.frontend, &previous(cx))
-}
-
-#[global]
-fn pick_backend(skb: Skb, cx: &mut Context) -> Lookup {
-    let last = Previous {
-        is_of_other_socket: note_socket(skb, cx),
-        ..previous(cx)
-    };
-    let tuple = &cx.flow.tuple;
-    let frontend = &cx.picked.frontend;
-    let mut services = Services::OUTSIDE;
-    if is_hashed(frontend, !cx.is_inbound()) {
-        services.hash = flow_hash(
-            &cx.frontend,
-            &tuple.src,
-            hashed_port(frontend, tuple.src_port),
-        )
-        .into();
-    }
-    if !cx.flow.opens && !is_certain(&services, frontend, &tuple.src) {
-        return Lookup::UnknownBackend;
-    }
-    let selection = pick(&services, &cx.frontend, &mut cx.picked, &tuple.src, last);
-    cx.picked.backend.port = target_port(&cx.frontend, tuple.dst_port, &cx.picked.backend);
-    let backend = &cx.picked.backend;
-    let to = &cx.conn.entry.to;
-    match selection {
-        Selection::Backend
-            if last.known && to.dst == backend.addr && to.dst_port == backend.port =>
-        {
-            if last.row != cx.picked.row {
-                cx.conn
-                    .with_row(|row| row.cache = CtCache::of_backend(cx.picked.row));
-            }
-            Lookup::Unchanged
-        }
-        Selection::Backend => Lookup::Found,
-        Selection::NoBackend => Lookup::NoBackend,
-        Selection::Raced | Selection::NotService => Lookup::Raced,
-    }
-}
-
-/// The backend sees the client's address if its replies pass this node anyway. A pod's connection
-/// to itself gets the node's address.
-#[global]
-fn prepare_connection(skb: Skb, cx: &mut Context) {
-    track::prepare(skb, cx, CtKind::SERVICE.0, false);
-    cx.new.transport = CtTransport::of_socket(sending_socket(skb, cx));
-    let entry = &mut cx.conn.entry;
-    let backend = &cx.picked.backend;
-    let flags = cx.picked.frontend.flags;
-    (entry.to.dst, entry.to.dst_port, entry.service) =
-        (backend.addr, backend.port, backend.service);
-    cx.new.cache = CtCache::of_backend(cx.picked.row);
-    classify::destination(cx, true);
-    let addr = &cx.picked.backend.addr;
-    let sees_client = if cx.is_inbound() {
-        cx.is_to_pod() || is_of_stack(addr)
-    } else {
-        *addr != cx.ip.src
-    };
-    if !sees_client
-        && cx.is_inbound()
-        && flags.contains(SvcFlags::DSR)
-        && route::can_route_unchanged(skb, cx)
-    {
-        (cx.conn.entry.kind, cx.conn.entry.flags) = (CtKind::DSR, CtEntryFlags::ONE_WAY);
-        return;
-    }
-    if flags.contains(SvcFlags::LEAST_CONNECTIONS) && cx.ip.proto == PROTO_TCP {
-        cx.new.status.flags |= CtStatusFlags::COUNTED;
-    }
-    if !sees_client {
-        choose_source(skb, cx);
-    }
-    if flags.contains(SvcFlags::SLEEPS) {
-        cx.conn.entry.flags |= CtEntryFlags::SLEEPS;
-    }
-}
-
-/// A backend outside the cluster sees the same address as from the node's own sockets.
-#[inline(always)]
-fn choose_source(skb: Skb, cx: &mut Context) {
-    let (Some(config), backend) = (config(), &cx.picked.backend.addr) else {
-        return;
-    };
-    let is_external = cx.is_inbound()
-        && !remote_flags(backend).intersects(RemoteFlags::PODS | RemoteFlags::NODE)
-        && route::find_source(skb, cx, 0);
-    let own = if cx.ip.v4 {
-        &config.node_v4
-    } else {
-        &config.node_v6
-    };
-    if !is_external {
-        cx.egress.addr = *own;
-    }
-    (cx.conn.entry.to.src, cx.conn.entry.flags) = (cx.egress.addr, CtEntryFlags::SNAT);
 }

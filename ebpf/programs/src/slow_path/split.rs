@@ -10,9 +10,10 @@ use skep_abi::{Ip, PROTO_TCP, PROTO_UDP};
 use skep_global::global;
 use skep_logic::{ETH_LEN, IpHeader, Malformed, Packet as _, Part};
 
+use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::skb::{Skb, bounded};
 use crate::kernel::tunnel::tunnel_peer;
-use crate::rare::fragment::{FRAGMENT_COPY, FRAGMENT_LEN_MAX};
+use crate::slow_path::fragment::{FRAGMENT_COPY, FRAGMENT_LEN_MAX};
 use crate::step::Step;
 
 /// Payload bytes of a fragment. With any IPv4 header, that fits the smallest tunnel. The verifier

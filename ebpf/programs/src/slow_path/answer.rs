@@ -1,14 +1,13 @@
 //! Packets that programs answer themselves.
 
 use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_NET;
-use skep_abi::{AnnouncedKey, Metric, TcProgram};
+use skep_abi::{AnnouncedKey, Metric};
 use skep_global::global;
-use skep_logic::{
-    Cause, ETH_LEN, Malformed, Packet as _, PacketMut as _, REPLY_MAX, Reply, Solicitation, refusal,
-};
+use skep_logic::{Cause, ETH_LEN, Malformed, PacketMut as _, REPLY_MAX, Reply, refusal};
 
 use crate::context::Context;
 use crate::kernel::coarse_ns;
+use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::skb::{Skb, bounded, redirect, redirect_ingress, redirect_peer};
 use crate::kernel::tunnel::{encapsulate, tunnel_peer};
 use crate::maps::{ANNOUNCED, SealedMap as _};
@@ -16,15 +15,26 @@ use crate::step::{Step, Stop};
 
 const TCP_LEN: usize = 20;
 
-/// Turns the packet into a RST or an ICMP error, and sends that back.
-#[inline(always)]
-pub fn reject(skb: Skb, cx: &mut Context, cause: Cause) -> Step {
-    send_rejection(skb, cx, cause.0)
+/// The way from a hook back to a packet's sender.
+#[repr(u32)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ReplyPath {
+    /// Out of the hook's interface.
+    Out,
+    /// Into the host stack, as if the answer had arrived at the interface.
+    In,
+    /// Into the pod behind the interface.
+    Peer,
+    /// Through the tunnel, to the node that the packet came from.
+    Tunnel,
 }
 
+/// Turns the packet into a RST or an ICMP error, for [`send_back`].
 #[global]
-fn send_rejection(skb: Skb, cx: &mut Context, cause: u16) -> Step {
-    refusal(&skb, &cx.ip, Cause(cause), &mut cx.reply)?;
+pub fn reject(skb: Skb, cx: &mut Context, cause: Cause) -> Step {
+    refusal(&skb, &cx.ip, cause, &mut cx.reply)?;
+
+    // A RST, a later fragment and ICMP get no answer.
     if cx.reply.len == 0 {
         return Err(Stop::CONSUMED);
     }
@@ -37,14 +47,13 @@ fn send_rejection(skb: Skb, cx: &mut Context, cause: u16) -> Step {
     }
     replace_frame(skb, &cx.reply)?;
     cx.count(skb, Metric::Rejected);
-    send_back(skb, cx)
+    Ok(())
 }
 
-/// Answers an echo request.
+/// Turns an echo request into its reply, for [`send_back`].
 #[global]
 pub fn echo(mut skb: Skb, cx: &mut Context) -> Step {
-    let macs: [[u8; 6]; 2] = [skb.load(6).ok_or(Malformed)?, skb.load(0).ok_or(Malformed)?];
-    skb.store(0, &macs, false)?;
+    skb.swap_macs()?;
     // Checksums do not depend on the order of the addresses.
     let (kind, difference) = if cx.ip.v4 {
         skb.store(ETH_LEN + 12, &[cx.ip.dst.v4(), cx.ip.src.v4()], false)?;
@@ -56,25 +65,26 @@ pub fn echo(mut skb: Skb, cx: &mut Context) -> Step {
     skb.update_checksum(cx.ip.l4 + 2, difference, false, false)?;
     skb.store(cx.ip.l4, &kind, false)?;
     cx.count(skb, Metric::Echo);
-    send_back(skb, cx)
+    Ok(())
 }
 
-/// Answers ARP and neighbour discovery for the addresses that this node announces.
+/// Answers ARP and neighbor discovery for the addresses that this node announces.
 #[global]
-pub fn answer_neighbour(skb: Skb, cx: &mut Context) -> Step {
-    let mut asked = Solicitation::default();
+pub fn answer_neighbor(skb: Skb, cx: &mut Context) -> Step {
     // A VLAN-tagged frame belongs to another interface.
-    if skb.vlan_present() != 0 || !asked.read(&skb) {
+    if skb.vlan_present() != 0 || !cx.solicitation.read(&skb) {
         return Ok(());
     }
     let announced = ANNOUNCED.read_or_default(AnnouncedKey {
-        addr: asked.target,
+        addr: cx.solicitation.target,
         ifindex: skb.ifindex(),
     });
+    // The announcement is a lease, which ends if the daemon stops renewing it.
     if coarse_ns() >= announced.until_ns {
         return Ok(());
     }
-    asked.answer(&announced.mac, &mut cx.reply);
+
+    cx.solicitation.answer(&announced.mac, &mut cx.reply);
     replace_frame(skb, &cx.reply)?;
     cx.count(skb, Metric::NeighborReply);
     redirect(skb.ifindex())
@@ -86,14 +96,16 @@ fn replace_frame(skb: Skb, reply: &Reply) -> Step {
     Ok(skb.store(0, &reply.bytes[..bounded::<REPLY_MAX>(reply.len)?], false)?)
 }
 
+/// Sends an answer to the sender of the packet that it was made from.
 #[inline(always)]
-fn send_back(skb: Skb, cx: &mut Context) -> Step {
-    match cx.hook {
-        TcProgram::PodEgress => redirect_peer(skb.ifindex()),
-        TcProgram::HostEgress => redirect_ingress(skb.ifindex()),
-        TcProgram::OverlayIngress if tunnel_peer(skb, &mut cx.node) != 0 => {
-            encapsulate(skb, &cx.node)
+pub fn send_back(skb: Skb, cx: &mut Context, path: ReplyPath) -> Step {
+    match path {
+        ReplyPath::Peer => redirect_peer(skb.ifindex()),
+        ReplyPath::In => redirect_ingress(skb.ifindex()),
+        // A packet that has waited or was queued has lost its outer headers.
+        ReplyPath::Tunnel if tunnel_peer(skb, &mut cx.tunnel_source) != 0 => {
+            encapsulate(skb, &cx.tunnel_source)
         }
-        _ => redirect(skb.ifindex()),
+        ReplyPath::Tunnel | ReplyPath::Out => redirect(skb.ifindex()),
     }
 }

@@ -14,6 +14,7 @@ use skep_logic::{ETH_LEN, IpHeader, Malformed, Packet as _, Part, Transport};
 
 use crate::context::Context;
 use crate::kernel::coarse_ns;
+use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::skb::{Skb, bounded, mark};
 use crate::maps::{FRAGMENTS, SealedMap as _};
 use crate::step::{Step, Stop, drop_if};
@@ -60,7 +61,7 @@ pub fn is_release(skb: Skb) -> bool {
 
 /// Stores the ports of a first fragment, or gives them to a later one.
 #[global]
-pub fn share_ports(skb: Skb, cx: &mut Context) {
+pub fn share_ports(cx: &mut Context) {
     let flow = &mut cx.flow;
     let mut ports = FragmentPorts::default();
     let tuple = &mut flow.tuple;
@@ -73,11 +74,10 @@ pub fn share_ports(skb: Skb, cx: &mut Context) {
             has_ports,
         };
         let _ = FRAGMENTS.write(datagram(&cx.ip), ports, 0);
-        if cx.is_inbound() {
-            request_release(skb, &cx.ip, 0);
-        }
     } else if FRAGMENTS.read(datagram(&cx.ip), &mut ports) {
-        (tuple.src_port, tuple.dst_port, tuple.proto) = (ports.src, ports.dst, ports.proto as u8);
+        tuple.src_port = ports.src;
+        tuple.dst_port = ports.dst;
+        tuple.proto = ports.proto as u8;
         flow.transport = if ports.has_ports == 0 {
             Transport::Portless
         } else {
@@ -104,7 +104,8 @@ pub fn hold_fragment(skb: Skb, cx: &mut Context) -> Step {
             .and(FRAGMENT_COPY.get_ptr_mut(0))
             .ok_or(Metric::DropFragment)?
     };
-    (copy.arrived_ns, copy.len) = (coarse_ns(), skb.len().wrapping_sub(ETH_LEN as u32));
+    copy.arrived_ns = coarse_ns();
+    copy.len = skb.len().wrapping_sub(ETH_LEN as u32);
     let is_queued = bounded::<FRAGMENT_LEN_MAX>(copy.len)
         .is_ok_and(|len| skb.read(ETH_LEN, &mut copy.bytes[..len]))
         && FRAGMENT_QUEUE
@@ -145,7 +146,7 @@ pub fn release_fragment(skb: Skb, ip: &IpHeader) -> Step {
 
 /// Sends a clone that releases a fragment, if that is queued.
 #[global]
-fn request_release(skb: Skb, ip: &IpHeader, number: u32) {
+pub fn request_release(skb: Skb, ip: &IpHeader, number: u32) {
     if FRAGMENT_QUEUE
         .get_ptr(FragmentQueueKey {
             datagram: datagram(ip),

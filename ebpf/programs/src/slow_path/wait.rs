@@ -3,12 +3,14 @@
 use aya_ebpf::btf_maps::{Array, PerCpuArray};
 use aya_ebpf::macros::btf_map;
 use skep_abi::{
-    Metric, PROTO_SCTP, TUNNEL_MAC, WAITING_FRAME_LEN_MAX, WAITING_PER_TICK_MAX, WaitingHeader,
+    Metric, PROTO_SCTP, TUNNEL_MAC, TcProgram, WAITING_FRAME_LEN_MAX, WAITING_PER_TICK_MAX,
+    WaitingHeader,
 };
 use skep_global::global;
 use skep_logic::{Malformed, Packet as _, Part};
 
 use crate::context::Context;
+use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::skb::{Skb, bounded, redirect};
 use crate::maps::WAITING;
 use crate::observe::event::note_decision;
@@ -29,16 +31,16 @@ static WAITING_COPY: PerCpuArray<WaitingCopy, 1> = PerCpuArray::new();
 #[btf_map]
 static WAITING_RATES: Array<[u32; 2], { 1 << RATE_BITS }> = Array::new();
 
-/// Moves a packet for the frontend `cx.picked` to `WAITING`.
+/// Moves a packet for the frontend of `cx.query` to `WAITING`.
 #[inline(always)]
-pub fn hand_over(skb: Skb, cx: &mut Context) -> Step {
-    copy_waiting(skb, cx)?;
+pub fn hand_over(skb: Skb, cx: &mut Context, program: TcProgram) -> Step {
+    copy_waiting(skb, cx, program)?;
     note_decision(skb, cx, Metric::Waiting);
     Err(Stop::CONSUMED)
 }
 
 #[global]
-fn copy_waiting(skb: Skb, cx: &Context) -> Step {
+fn copy_waiting(skb: Skb, cx: &Context, program: TcProgram) -> Step {
     drop_if(
         !is_within_rate(cx, skb.ifindex(), skb.len()),
         Metric::DropWaitFull,
@@ -47,9 +49,12 @@ fn copy_waiting(skb: Skb, cx: &Context) -> Step {
     let copy = unsafe { &mut *WAITING_COPY.get_ptr_mut(0).ok_or(Malformed)? };
     let header = &mut copy.header;
     header.tuple.set(&cx.flow.tuple);
-    (header.frontend, header.service, header.ifindex) =
-        (cx.frontend, cx.picked.frontend.service, skb.ifindex());
-    (header.program, header.namespace, header.tick) = (cx.hook as u32, cx.src.namespace, cx.now);
+    header.frontend = cx.query.key;
+    header.service = cx.query.frontend.service;
+    header.ifindex = skb.ifindex();
+    header.program = program as u32;
+    header.namespace = cx.src.namespace;
+    header.tick = cx.now;
     // A copy would lose what a device has yet to do: segmentation, and the checksum of SCTP.
     let is_plain = cx.ip.part == Part::Whole && skb.gso_size() == 0 && cx.ip.proto != PROTO_SCTP;
     let len = match bounded::<WAITING_FRAME_LEN_MAX>(skb.len()) {
@@ -69,10 +74,11 @@ fn copy_waiting(skb: Skb, cx: &Context) -> Step {
 /// Keeps one sender from filling `WAITING`.
 #[global]
 fn is_within_rate(cx: &Context, ifindex: u32, len: u32) -> bool {
+    // Other senders are too many, so each interface has 16 shares, by Service.
     let sender = if cx.is_from_pod() {
         cx.src.namespace
     } else {
-        ifindex << 4 | cx.picked.frontend.service & 15
+        ifindex << 4 | cx.query.frontend.service & 15
     };
     let hash = (sender ^ seed()).wrapping_mul(0x9e37_79b9) >> (32 - RATE_BITS);
     // SAFETY: the pointer is valid for the row. If two CPUs write it, one packet is not counted.
@@ -83,7 +89,8 @@ fn is_within_rate(cx: &Context, ifindex: u32, len: u32) -> bool {
         return false;
     };
     let before = if *tick == cx.now { *sent } else { 0 };
-    (*tick, *sent) = (cx.now, before.saturating_add(1 + len / 256));
+    *tick = cx.now;
+    *sent = before.saturating_add(1 + len / 256);
     before < WAITING_PER_TICK_MAX
 }
 
@@ -92,6 +99,8 @@ fn is_within_rate(cx: &Context, ifindex: u32, len: u32) -> bool {
 pub fn note_sleeper_reply(skb: Skb, cx: &Context) -> Step {
     let entry = &cx.conn.entry;
     note_use(entry.service);
+
+    // The client is a socket of the host that had to wait.
     if entry.to.src == entry.to.src.wait_address() {
         return_to_host(skb, entry.ifindex)
     } else {

@@ -1,4 +1,4 @@
-//! ARP (RFC 826) and neighbour discovery (RFC 4861) for addresses that no interface has.
+//! ARP (RFC 826) and neighbor discovery (RFC 4861) for addresses that no interface has.
 
 use skep_abi::{Ip, Ip4, Mac, PROTO_ICMPV6};
 
@@ -18,10 +18,10 @@ const OVERRIDE: u8 = 0x20;
 const ALL_NODES: Ip = Ip([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
 const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
 
-/// The hop limit of neighbour discovery, which shows that no router has forwarded a packet.
+/// The hop limit of neighbor discovery, which shows that no router has forwarded a packet.
 pub const ON_LINK_HOPS: u8 = 255;
 
-/// An ARP request or a neighbour solicitation.
+/// An ARP request or a neighbor solicitation.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Solicitation {
@@ -56,7 +56,8 @@ impl Solicitation {
             else {
                 return false;
             };
-            (self.source, self.target) = (Ip::from_v4(Ip4(source)), Ip::from_v4(Ip4(target)));
+            self.source = Ip::from_v4(Ip4(source));
+            self.target = Ip::from_v4(Ip4(target));
             return source != target && packet.read(ETH_LEN + 8, &mut self.source_mac);
         }
         matches!(

@@ -1,0 +1,547 @@
+extern crate std;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::vec::Vec;
+
+use proptest::prelude::*;
+use skep_abi::{
+    Backend, ConfigFlags, PARKING_PORT, PROTO_ICMP, PROTO_TCP, PROTO_UDP, PodNetns, RangeTarget,
+    SCOPE_INTERNAL, SvcFlags,
+};
+
+use super::fake::*;
+use super::*;
+
+fn tcp() -> TestFlow {
+    TestFlow::to(VIP, 80, PROTO_TCP)
+}
+
+fn udp() -> TestFlow {
+    TestFlow::to(VIP, 80, PROTO_UDP)
+}
+
+#[test]
+fn other_addresses_pass_and_other_ports_are_closed() {
+    let node = Node::new(0, 2, 0);
+    let decide = |dst, port, proto| TestFlow::to(dst, port, proto).decision(&node);
+    assert_eq!(decide(NODE, 80, PROTO_TCP), Decision::Pass);
+    assert_eq!(decide(VIP, 81, PROTO_TCP), Decision::ClosedPort);
+    assert_eq!(decide(VIP, 80, PROTO_ICMP), Decision::ClosedPort);
+}
+
+#[test]
+fn a_node_port_answers_at_the_addresses_of_nodes_only() {
+    let node = Node::new(0, 2, 0);
+    let expose = |any| {
+        node.expose(key(any, 30_080, PROTO_TCP), |it| {
+            it.flags = SvcFlags::NODE_PORT
+        })
+    };
+    let decide = |client, dst| {
+        let flow = TestFlow::to(dst, 30_080, PROTO_TCP);
+        flow.from(client, OUTSIDE).decision(&node)
+    };
+
+    expose(Ip::ANY_V4);
+    assert_eq!(decide(Client::External, NODE), Decision::Serve);
+    assert_eq!(decide(Client::Local, OUTSIDE), Decision::Pass);
+    for (client, at_other_node) in [
+        (Client::External, Decision::Pass),
+        (Client::HostSocket, Decision::Pass),
+        (Client::Local, Decision::Serve),
+        (Client::PodSocket, Decision::Serve),
+    ] {
+        assert_eq!(decide(client, OTHER_NODE), at_other_node, "{client:?}");
+    }
+
+    // Each family has its own frontend.
+    assert_eq!(decide(Client::External, NODE_V6), Decision::Pass);
+    expose(Ip::NONE);
+    assert_eq!(decide(Client::External, NODE_V6), Decision::Serve);
+}
+
+#[test]
+fn loopback_is_a_frontend_in_the_nodes_own_namespace_alone() {
+    let loopback_v6 = Ip(1_u128.to_be_bytes());
+    for loopback in [v4([127, 0, 0, 1]), loopback_v6] {
+        let node = Node::new(0, 2, 0);
+        node.expose(key(loopback, 8080, PROTO_TCP), |_| {});
+        let flow = TestFlow::to(loopback, 8080, PROTO_TCP);
+        let decide = |client| flow.from(client, Ip::NONE).decision(&node);
+        assert_eq!(decide(Client::PodSocket), Decision::Pass);
+        assert_eq!(decide(Client::HostSocket), Decision::Serve);
+    }
+}
+
+#[test]
+fn external_clients_need_an_exposed_frontend_and_an_allowed_source() {
+    let mut node = Node::new(0, 2, 0);
+    let external = tcp().from(Client::External, OUTSIDE);
+    assert_eq!(external.decision(&node), Decision::NotExposed);
+
+    node.change(|it| it.flags = SvcFlags::EXTERNAL | SvcFlags::SOURCES);
+    assert_eq!(external.decision(&node), Decision::SourceDenied);
+    assert_eq!(tcp().decision(&node), Decision::Serve);
+    node.allowed_source = Some(OUTSIDE);
+    assert_eq!(external.decision(&node), Decision::Serve);
+}
+
+#[test]
+fn terminating_backends_serve_only_while_none_is_active() {
+    for (active, terminating, usable) in [(2, 3, 5..7), (0, 3, 5..8)] {
+        let node = Node::new(5, active, terminating);
+        let rows: BTreeSet<_> = (0..200).map(|_| tcp().backend(&node).row).collect();
+        assert_eq!(rows, usable.collect());
+    }
+    assert_eq!(tcp().decision(&Node::new(5, 0, 0)), Decision::NoBackend);
+}
+
+#[test]
+fn a_row_of_another_service_is_looked_up_again() {
+    let node = Node::new(0, 3, 0);
+    for row in node.rows.borrow_mut().iter_mut() {
+        row.service = SERVICE + 1;
+    }
+    assert_eq!(tcp().decision(&node), Decision::Raced);
+
+    // The writer's new list appears between the first read and the second.
+    let replace_list = |node: &Node| {
+        node.rows.borrow_mut().push(Backend {
+            service: SERVICE,
+            port: Be16::new(1),
+            ..Backend::default()
+        });
+        node.change(|frontend| {
+            frontend.base = 3;
+            frontend.active = 1;
+        });
+    };
+    node.race.set(Some((1, replace_list)));
+    assert_eq!(tcp().backend(&node).port.get(), 1);
+}
+
+#[test]
+fn a_flow_stays_with_its_backend_while_it_is_listed() {
+    let node = Node::new(4, 3, 0);
+    for last_row in [5, 99] {
+        let (_, query) = udp().after(History::Known, pod(5), last_row).decide(&node);
+        assert!(query.is_unchanged());
+        assert_eq!(query.backend.row, 5);
+    }
+    let (decision, query) = udp().after(History::Known, pod(200), 99).decide(&node);
+    assert_eq!(decision, Decision::Serve);
+    assert!(!query.is_unchanged());
+}
+
+#[test]
+fn only_a_udp_flow_stays_with_a_terminating_backend() {
+    let node = Node::new(0, 50, 1);
+    node.change(|it| it.affinity_timeout_s = 60);
+    let terminating = pod(50);
+    let choose = |flow: TestFlow| flow.backend(&node).addr;
+
+    // A new connection from the same port.
+    assert_ne!(
+        choose(tcp().after(History::Known, terminating, 50)),
+        terminating
+    );
+
+    // A new flow of a client whose last backend is the terminating one.
+    for last in node.affinities.borrow_mut().values_mut() {
+        last.addr = terminating;
+        last.row = 50;
+    }
+    let next = choose(udp());
+    assert_ne!(next, terminating);
+
+    for row in [50, 99] {
+        let flow = |history| udp().after(history, terminating, row);
+        assert_eq!(choose(flow(History::Known)), terminating);
+        assert_eq!(choose(udp()), next);
+        assert_eq!(choose(flow(History::OtherSocket)), next);
+    }
+}
+
+#[test]
+fn sockets_that_share_a_flow_keep_an_active_backend_after_the_affinity_has_expired() {
+    let node = Node::new(0, 50, 0);
+    node.change(|it| it.affinity_timeout_s = 10);
+    for _ in 0..10 {
+        node.pass_seconds(15);
+        let flow = udp().after(History::OtherSocket, pod(20), 20);
+        assert_eq!(flow.backend(&node).addr, pod(20));
+    }
+}
+
+proptest! {
+    #[test]
+    fn every_active_backend_gets_its_share(active in 1u32..40, base in 0u32..20, seed: u32) {
+        let node = Node::new(base, active, 0);
+        node.seed.set(seed);
+        let mut hits: BTreeMap<Ip, u32> = BTreeMap::new();
+        for _ in 0..active * 200 {
+            *hits.entry(tcp().backend(&node).addr).or_default() += 1;
+        }
+        prop_assert_eq!(hits.len() as u32, active);
+        prop_assert!(hits.values().all(|&n| (90..=330).contains(&n)), "{:?}", hits);
+    }
+}
+
+#[test]
+fn internal_clients_have_a_list_of_their_own_where_it_differs() {
+    let node = Node::new(0, 2, 0);
+    let external_key = key(Ip::ANY_V4, 30_443, PROTO_TCP);
+    let flags = SvcFlags::NODE_PORT | SvcFlags::TWO_SCOPES;
+    let list = |base| {
+        move |frontend: &mut Svc| {
+            frontend.flags = flags;
+            frontend.base = base;
+            frontend.active = 1;
+        }
+    };
+    let row = |client, src| {
+        let flow = TestFlow::to(NODE, 30_443, PROTO_TCP);
+        flow.from(client, src).backend(&node).row
+    };
+
+    node.expose(external_key, list(1));
+    assert_eq!(
+        row(Client::Local, pod(9)),
+        1,
+        "the other list is not written yet"
+    );
+
+    let internal_key = SvcKey {
+        scope: SCOPE_INTERNAL,
+        ..external_key
+    };
+    node.expose(internal_key, list(0));
+    assert_eq!(row(Client::Local, pod(9)), 0);
+    assert_eq!(row(Client::External, pod(9)), 0, "a pod of another node");
+    assert_eq!(row(Client::External, OUTSIDE), 1);
+}
+
+#[test]
+fn affinity_holds_for_its_timeout_and_while_the_backend_is_listed() {
+    const TIMEOUT_S: u32 = 60;
+    let node = Node::new(0, 50, 0);
+    node.change(|it| it.affinity_timeout_s = TIMEOUT_S);
+    let choose = |netns| {
+        tcp()
+            .from(Client::PodSocket, Ip::of_cookie(netns))
+            .backend(&node)
+            .addr
+    };
+
+    let first = choose(1);
+    for _ in 0..20 {
+        node.pass_seconds(TIMEOUT_S.into());
+        assert_eq!(choose(1), first, "each connection restarts the timeout");
+    }
+    let of_others: BTreeSet<Ip> = (2..40).map(choose).collect();
+    assert!(of_others.len() > 5, "other clients have their own backends");
+
+    let after_timeout = |_| {
+        node.pass_seconds(u64::from(TIMEOUT_S) + 1);
+        choose(1)
+    };
+    let later: BTreeSet<Ip> = (0..20).map(after_timeout).collect();
+    assert!(later.len() > 1, "the affinity has expired");
+
+    let gone = choose(1);
+    for row in node
+        .rows
+        .borrow_mut()
+        .iter_mut()
+        .filter(|row| row.addr == gone)
+    {
+        row.addr = pod(99);
+    }
+    assert_ne!(choose(1), gone);
+}
+
+#[test]
+fn a_connection_without_an_entry_is_served_if_its_backend_can_be_determined() {
+    let decide = |client, change: fn(&mut Svc), is_new_client: bool| {
+        let node = Node::new(0, 3, 0);
+        node.change(|it| it.flags = SvcFlags::EXTERNAL);
+        node.change(change);
+        let mut flow = tcp().from(client, OUTSIDE);
+        if !is_new_client {
+            flow.backend(&node);
+        }
+        flow.opens = false;
+        flow.decision(&node)
+    };
+    let single = |it: &mut Svc| it.active = 1;
+    let affine = |it: &mut Svc| it.affinity_timeout_s = 60;
+    let maglev = |it: &mut Svc| {
+        it.flags |= SvcFlags::MAGLEV;
+        it.slots = 251;
+    };
+
+    assert_eq!(
+        decide(Client::External, |_| {}, false),
+        Decision::UnknownBackend
+    );
+    assert_eq!(decide(Client::External, single, true), Decision::Serve);
+    assert_eq!(decide(Client::External, maglev, true), Decision::Serve);
+    assert_eq!(
+        decide(Client::Local, maglev, true),
+        Decision::UnknownBackend
+    );
+    assert_eq!(
+        decide(Client::Local, affine, true),
+        Decision::UnknownBackend
+    );
+    assert_eq!(decide(Client::Local, affine, false), Decision::Serve);
+}
+
+#[test]
+fn least_connections_evens_out_the_load_for_each_weight() {
+    let node = Node::new(0, 3, 1);
+    for (row, weight) in node.rows.borrow_mut().iter_mut().zip([100, 100, 200, 100]) {
+        row.weight = weight;
+    }
+    node.change(|it| it.flags = SvcFlags::LEAST_CONNECTIONS);
+
+    for _ in 0..4_000 {
+        let backend = tcp().backend(&node).addr;
+        *node.connections.borrow_mut().entry(backend).or_default() += 1;
+    }
+    let open: Vec<u32> = node.connections.borrow().values().copied().collect();
+    assert_eq!(open.len(), 3, "the terminating backend gets none");
+    for (count, share) in open.iter().zip([1_000, 1_000, 2_000]) {
+        assert!(count.abs_diff(share) <= 20, "{open:?}");
+    }
+
+    node.change(|it| it.active = 1);
+    assert_eq!(tcp().backend(&node).row, 0);
+}
+
+#[test]
+fn a_range_leads_to_the_listed_port_of_its_own_service() {
+    let mut node = Node::new(0, 3, 0);
+    let other_vip = v4([10, 96, 0, 2]);
+    node.expose(key(NODE, 80, PROTO_UDP), |_| {});
+    node.expose(key(VIP, 81, PROTO_UDP), |_| {});
+    node.expose(key(other_vip, 80, PROTO_UDP), |it| it.service = SERVICE + 1);
+    node.range = Some(RangeTarget {
+        service: SERVICE,
+        port: Be16::new(80),
+        pad: [0; 2],
+    });
+
+    // The frontend's port, and the backend's.
+    let ports = |dst, port| {
+        let (decision, query) = TestFlow::to(dst, port, PROTO_UDP).decide(&node);
+        (decision == Decision::Serve).then_some([query.key.port.get(), query.backend.port.get()])
+    };
+    assert_eq!(ports(VIP, 0), None);
+    assert_eq!(ports(VIP, 1), Some([80, 1]));
+    assert_eq!(ports(VIP, 81), Some([81, 8080]));
+    assert_eq!(ports(VIP, 30_000), Some([80, 30_000]));
+    assert_eq!(ports(NODE, 22), None);
+    assert_eq!(ports(NODE, 80), Some([80, 8080]));
+    assert_eq!(ports(other_vip, 22), None);
+
+    let mut flow = TestFlow::to(VIP, 1, PROTO_UDP).after(History::Known, pod(2), 99);
+    flow.query.previous.port = Be16::new(1);
+    assert!(flow.decide(&node).1.is_unchanged());
+}
+
+#[test]
+fn a_flow_waits_for_a_sleeping_service_until_its_timeout() {
+    let node = Node::new(0, 0, 0);
+    node.change(|it| it.flags = SvcFlags::SLEEPS);
+    assert_eq!(tcp().decision(&node), Decision::Wait);
+
+    let mut late = tcp();
+    late.has_timed_out = true;
+    assert_eq!(late.decision(&node), Decision::NoBackend);
+}
+
+#[test]
+fn only_datagrams_count_as_use_before_they_are_answered() {
+    let node = Node::new(0, 1, 0);
+    node.change(|it| it.flags = SvcFlags::SLEEPS);
+    tcp().backend(&node);
+    assert_eq!(node.uses.get(), 0);
+    udp().backend(&node);
+    assert_eq!(node.uses.get(), 1);
+}
+
+/// A socket, with what the kernel would say about it.
+#[derive(Clone, Copy, Default)]
+struct TestSocket {
+    netns: u64,
+    pod: PodNetns,
+    is_in_pods_cgroup: bool,
+    is_daemon: bool,
+    was_translated: bool,
+    is_inherited: bool,
+}
+
+impl TestSocket {
+    fn of_host() -> Self {
+        Self {
+            netns: NODE_NETNS,
+            ..Self::default()
+        }
+    }
+
+    fn of_pod() -> Self {
+        let mut socket = Self::default();
+        socket.pod.endpoint = 1;
+        socket.is_in_pods_cgroup = true;
+        socket
+    }
+
+    fn call(self, node: &Node, flow: TestFlow, connects: bool) -> (Action, Target) {
+        let mut call = Call {
+            flow: flow.tuple,
+            query: Query::default(),
+        };
+        let action = decide_call(node, &self, &mut call, connects);
+        (action, call.query.backend)
+    }
+
+    fn connect(self, node: &Node, flow: TestFlow) -> Action {
+        self.call(node, flow, true).0
+    }
+
+    fn send(self, node: &Node, flow: TestFlow) -> Action {
+        self.call(node, flow, false).0
+    }
+}
+
+impl Socket for TestSocket {
+    fn netns(&self) -> u64 {
+        self.netns
+    }
+
+    fn pod(&self, _: u64) -> PodNetns {
+        self.pod
+    }
+
+    fn is_in_cgroup(&self, _: u64) -> bool {
+        self.is_in_pods_cgroup
+    }
+
+    fn is_daemon(&self) -> bool {
+        self.is_daemon
+    }
+
+    fn was_translated(&self) -> bool {
+        self.was_translated
+    }
+
+    fn is_inherited(&self, _: &Tuple) -> bool {
+        self.is_inherited
+    }
+
+    fn recall(&self, _: &mut Call) {}
+}
+
+const PASS: Action = Action::Pass(Decision::Pass);
+
+#[test]
+fn a_udp_socket_connects_although_its_datagrams_are_refused() {
+    let node = Node::new(0, 0, 0);
+    let socket = TestSocket::of_host();
+    let refused = Action::Refuse(Decision::NoBackend);
+    assert_eq!(socket.connect(&node, tcp()), refused);
+    assert_eq!(socket.send(&node, udp()), refused);
+    let (action, to) = socket.call(&node, udp(), true);
+    assert_eq!(
+        (action, to.addr, to.port),
+        (Action::Park, NODE, PARKING_PORT)
+    );
+
+    let closed = |proto| TestFlow::to(VIP, 81, proto);
+    let refused = Action::Refuse(Decision::ClosedPort);
+    assert_eq!(socket.connect(&node, closed(PROTO_TCP)), refused);
+    assert_eq!(socket.send(&node, closed(PROTO_UDP)), refused);
+    let passed = Action::Pass(Decision::ClosedPort);
+    assert_eq!(socket.connect(&node, closed(PROTO_UDP)), passed);
+}
+
+#[test]
+fn some_sockets_of_pods_are_translated_per_packet() {
+    let mut node = Node::new(0, 1, 0);
+    node.config.pods_cgroup = 5;
+    let plain = TestSocket::of_pod();
+    let mut meshed = plain;
+    meshed.pod.is_per_packet = 1;
+    let mut nested = plain;
+    nested.pod.endpoint = 0;
+    let mut of_host_container = nested;
+    of_host_container.is_in_pods_cgroup = false;
+    let mut older = plain;
+    older.was_translated = true;
+
+    assert_eq!(plain.connect(&node, tcp()), Action::Translate);
+    assert_eq!(plain.connect(&node, udp()), PASS);
+    assert_eq!(older.send(&node, udp()), Action::Translate);
+    assert_eq!(meshed.connect(&node, tcp()), PASS);
+    assert_eq!(nested.connect(&node, tcp()), PASS);
+    assert_eq!(of_host_container.connect(&node, tcp()), Action::Translate);
+
+    // The pods of another CNI have no program at their interface.
+    node.config.pods_cgroup = 0;
+    assert_eq!(plain.connect(&node, udp()), Action::Translate);
+}
+
+#[test]
+fn kube_proxy_keeps_its_flows_and_gets_new_ones_during_a_drain() {
+    let mut node = Node::new(0, 1, 0);
+    let new = TestSocket::of_host();
+    let mut inherited = new;
+    inherited.is_inherited = true;
+    let mut translated = new;
+    translated.was_translated = true;
+
+    node.config.flags = ConfigFlags::INHERITS;
+    assert_eq!(inherited.send(&node, udp()), PASS);
+    assert_eq!(new.send(&node, udp()), Action::Translate);
+
+    node.config.flags = ConfigFlags::DRAINING;
+    assert_eq!(new.send(&node, udp()), PASS);
+    assert_eq!(translated.send(&node, udp()), Action::Translate);
+    assert_eq!(translated.connect(&node, udp()), PASS);
+}
+
+#[test]
+fn an_external_ip_does_not_take_the_calls_of_daemons() {
+    let node = Node::new(0, 1, 0);
+    let mut daemon = TestSocket::of_host();
+    daemon.is_daemon = true;
+    for (address, action) in [(OUTSIDE, PASS), (NODE, Action::Translate)] {
+        node.expose(key(address, 443, PROTO_TCP), |it| {
+            it.flags = SvcFlags::EXTERNAL_IP
+        });
+        let flow = TestFlow::to(address, 443, PROTO_TCP);
+        assert_eq!(daemon.connect(&node, flow), action);
+        assert_eq!(
+            TestSocket::of_host().connect(&node, flow),
+            Action::Translate
+        );
+    }
+}
+
+#[test]
+fn calls_that_may_wait_take_the_path_of_packets() {
+    for (active, why) in [(0, Decision::Wait), (2, Decision::PerPacket)] {
+        let node = Node::new(0, active, 0);
+        node.change(|it| {
+            it.flags = SvcFlags::SLEEPS;
+            it.affinity_timeout_s = 60;
+        });
+        assert_eq!(
+            TestSocket::of_pod().connect(&node, tcp()),
+            Action::Pass(why)
+        );
+        let (action, to) = TestSocket::of_host().call(&node, tcp(), true);
+        assert_eq!((action, to.addr), (Action::Divert(why), VIP.wait_address()));
+    }
+}
