@@ -156,7 +156,7 @@ pub(crate) fn run_kubeconfig(args: &KubeconfigArgs) -> Result<ExitCode> {
         let identity = skep_server::request_user(&client, user, &groups, *ttl).await?;
         match file {
             Some(file) => {
-                skep_server::write_kubeconfig(file, cluster, server, &ca_bundle, &identity)?
+                skep_server::write_kubeconfig(file, cluster, server, &ca_bundle, &identity)?;
             }
             None => print!(
                 "{}",

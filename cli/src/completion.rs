@@ -84,10 +84,10 @@ impl<'a> Line<'a> {
                 .or_else(|| line.flag(word));
             match (flag, line.command.find_subcommand(word)) {
                 (Some((flag, Some(value))), _) => {
-                    line.flags.extend(flag.get_long().map(|name| (name, value)))
+                    line.flags.extend(flag.get_long().map(|name| (name, value)));
                 }
                 (Some((flag, None)), _) => {
-                    line.pending = flag.get_action().takes_values().then_some(flag)
+                    line.pending = flag.get_action().takes_values().then_some(flag);
                 }
                 (None, Some(below)) => {
                     line.path.push(below.get_name());

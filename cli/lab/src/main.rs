@@ -77,7 +77,7 @@ fn main() -> ExitCode {
 fn print(results: &Results, detail: Detail) {
     match detail {
         Detail::Table if results.bench == "cluster" => {
-            println!("{}", overview(results, SERVICE, DIRECT))
+            println!("{}", overview(results, SERVICE, DIRECT));
         }
         // nftables is becoming the default of kube-proxy.
         Detail::Table => println!(

@@ -114,7 +114,7 @@ async fn plan(admin: &Admin, status: &RotationStatus, is_new: bool) -> Result<Ve
         rows.push(Effect {
             subject: subject.to_owned(),
             effect: effect.to_owned(),
-        })
+        });
     };
     if let Some(version) = status.version.filter(|_| !is_new) {
         add(

@@ -182,7 +182,7 @@ impl Verdict {
                     match list.strip_suffix(']') {
                         None => *list = format!("[{failure}]"),
                         Some(known) if known.len() < ANNOTATION_BYTES_MAX => {
-                            *list = format!("{known},{failure}]")
+                            *list = format!("{known},{failure}]");
                         }
                         Some(_) => {}
                     }

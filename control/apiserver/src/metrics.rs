@@ -325,7 +325,7 @@ pub(crate) fn observe_wait(flow: &Flow, waited: Duration) {
             .clone()
     };
     SERIES.record(&[&flow.level, &flow.schema], find, |series| {
-        series.observe(waited.as_secs_f64())
+        series.observe(waited.as_secs_f64());
     });
 }
 

@@ -189,7 +189,7 @@ impl<'a> Evaluation<'a> {
                         list.optional_indices.binary_search(&i).is_ok(),
                     ) {
                         (Val::Optional(value), true) => {
-                            items.extend(value.map(Rc::unwrap_or_clone))
+                            items.extend(value.map(Rc::unwrap_or_clone));
                         }
                         (value, _) => items.push(value),
                     }

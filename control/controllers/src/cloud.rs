@@ -89,7 +89,7 @@ pub(crate) async fn capabilities(context: &Context, provider: &impl Provider) ->
                     tracing::warn!(
                         %error,
                         "failed to get the cloud provider's capabilities; retrying"
-                    )
+                    );
                 }
             }
             tokio::time::sleep(RETRY).await;

@@ -247,14 +247,14 @@ impl<P: Provider> Controller<P> {
                 Some(given.to_vec()).filter(|all| !all.is_empty());
         });
         update.await.inspect_err(|error| {
-            report(&self.recorder, service, "SyncLoadBalancerFailed", error)
+            report(&self.recorder, service, "SyncLoadBalancerFailed", error);
         })?;
         match texts {
             Some(("True", reason, message)) => {
-                normal(&self.recorder, reference(service), reason, message)
+                normal(&self.recorder, reference(service), reason, message);
             }
             Some((_, reason, message)) => {
-                warning(&self.recorder, reference(service), reason, message)
+                warning(&self.recorder, reference(service), reason, message);
             }
             None => {}
         }
@@ -329,10 +329,10 @@ impl<P: Provider> Reconciler for Controller<P> {
                 );
             }
             (Plan::Delete, Ok(_)) if condition(service).is_none() => {
-                self.set_finalizer(service, false).await?
+                self.set_finalizer(service, false).await?;
             }
             (Plan::Ensure | Plan::Delete, Ok(balancer)) => {
-                self.set_status(service, balancer.as_ref()).await?
+                self.set_status(service, balancer.as_ref()).await?;
             }
             _ => {}
         }

@@ -183,7 +183,7 @@ fn plan<K: Protected>(observed: &Observed<K>) -> Option<Vec<String>> {
     match meta.deletion_timestamp.is_some() {
         false if !has_finalizer => finalizers.push(K::FINALIZER.to_owned()),
         true if has_finalizer && !observed.is_in_use => {
-            finalizers.retain(|own| own != K::FINALIZER)
+            finalizers.retain(|own| own != K::FINALIZER);
         }
         _ => return None,
     }

@@ -112,7 +112,7 @@ impl Reconciler for Controller {
     async fn apply(&self, _: &&'static str, _: &Observed, plan: &Plan) -> Result<(), Error> {
         match &plan.write {
             Some(bundle) if bundle.metadata.resource_version.is_some() => {
-                _ = self.bundles.replace(bundle).await?
+                _ = self.bundles.replace(bundle).await?;
             }
             Some(bundle) => _ = self.bundles.create(bundle).await?,
             None => {}

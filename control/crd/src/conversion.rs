@@ -364,7 +364,7 @@ mod tests {
             assert_eq!(error, format!("{of} {expected}"));
         }
         let error = finish(|answer| {
-            answer["response"]["convertedObjects"][0]["metadata"]["labels"] = json!({"a b": ""})
+            answer["response"]["convertedObjects"][0]["metadata"]["labels"] = json!({"a b": ""});
         });
         let error = error.unwrap_err();
         assert!(

@@ -89,7 +89,7 @@ impl Follower {
             Effect::Pod(name) => drop(self.pods.replace(name)),
             Effect::Policy(name) => drop(self.policies.replace(name)),
             Effect::Left(group) => {
-                self.has_left |= self.groups.as_mut().is_some_and(|all| all.remove(&group))
+                self.has_left |= self.groups.as_mut().is_some_and(|all| all.remove(&group));
             }
             Effect::All => self.groups = None,
         }

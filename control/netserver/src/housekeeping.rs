@@ -42,7 +42,7 @@ pub(crate) async fn run(hub: &Hub, client: &kube::Client) {
     REGISTERED.call_once(|| {
         Component::ApiServer
             .registry()
-            .add_source(move |text| text.push_str(&gauges()))
+            .add_source(move |text| text.push_str(&gauges()));
     });
     let mut upgraded_since = Instant::now();
     let mut checked = None::<Instant>;
@@ -152,7 +152,7 @@ async fn restrict_nodes(
         resources.retain(|resource| resource != "pods" && resource != "nodes");
     }
     role.rules.iter_mut().for_each(|rules| {
-        rules.retain(|rule| rule.resources.as_ref().is_none_or(|it| !it.is_empty()))
+        rules.retain(|rule| rule.resources.as_ref().is_none_or(|it| !it.is_empty()));
     });
     if role == before || automatic.is_some_and(|value| value == "false") {
         return Ok(());

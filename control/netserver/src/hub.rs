@@ -228,7 +228,7 @@ async fn decode(changes: Vec<ObjectChange>, is_live: bool, settings: Settings) -
                         key,
                         %error,
                         "failed to decode object; nodes do not get this version"
-                    )
+                    );
                 })
                 .ok()?
         };

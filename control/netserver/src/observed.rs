@@ -192,7 +192,7 @@ impl Query {
                     .departed
                     .entry(*address)
                     .or_default()
-                    .push(pod.clone())
+                    .push(pod.clone());
             });
         }
         let wanted = state

@@ -77,7 +77,7 @@ pub fn event(kind: &str, object: &[u8]) -> Vec<u8> {
     event.extend([0; 4]);
     text(1, kind, &mut event);
     delimited(2, &mut event, |out| {
-        delimited(1, out, |out| out.extend_from_slice(object))
+        delimited(1, out, |out| out.extend_from_slice(object));
     });
     let len = u32::try_from(event.len() - 4).unwrap_or(u32::MAX);
     event.splice(..4, len.to_be_bytes());

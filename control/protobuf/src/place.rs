@@ -88,7 +88,7 @@ impl Place {
     pub fn prune(self, value: &mut Value) {
         match (value, self.item()) {
             (Value::Array(items), Some(place)) => {
-                items.iter_mut().for_each(|item| place.prune(item))
+                items.iter_mut().for_each(|item| place.prune(item));
             }
             (Value::Object(fields), _) => fields.retain(|name, value| {
                 let Some(place) = self.field(name) else {

@@ -127,7 +127,7 @@ impl Log {
                 let synced = blocking(move || sync(&db)).await.flatten();
                 let copy = |error: &io::Error| io::Error::new(error.kind(), error.to_string());
                 waiting.drain(..).for_each(|callback| {
-                    callback.io_completed(synced.as_ref().copied().map_err(copy))
+                    callback.io_completed(synced.as_ref().copied().map_err(copy));
                 });
             }
         });

@@ -83,7 +83,7 @@ impl Peer {
         };
         match &answer {
             Ok(_) if !self.is_reachable => {
-                tracing::info!(member = self.id, "store member is reachable again")
+                tracing::info!(member = self.id, "store member is reachable again");
             }
             Err(error) if self.is_reachable => {
                 tracing::warn!(

@@ -113,7 +113,7 @@ impl State {
         self.tip.send_modify(|tip| {
             tip.failed = Some(StoreError::Failed {
                 reason: reason.to_owned(),
-            })
+            });
         });
     }
 

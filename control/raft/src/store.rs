@@ -109,7 +109,7 @@ impl Store {
         loop {
             match self.read_index().await {
                 Err(StoreError::Unavailable { reason }) => {
-                    tracing::info!(%reason, "waiting for the store")
+                    tracing::info!(%reason, "waiting for the store");
                 }
                 outcome => return outcome.map(|_| ()),
             }

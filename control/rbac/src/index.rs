@@ -289,9 +289,9 @@ impl Index {
     /// Removes all RoleBindings, or all ClusterRoleBindings.
     pub fn clear_bindings(&mut self, of_namespaces: bool) {
         if of_namespaces {
-            self.namespaces.clear()
+            self.namespaces.clear();
         } else {
-            self.cluster = Scope::default()
+            self.cluster = Scope::default();
         }
     }
 

@@ -115,7 +115,7 @@ fn make_object(
 fn without_fractions(value: &mut Value) {
     match value {
         Value::String(text) if text.starts_with("2024-01-01T00:00:00") => {
-            "2024-01-01T00:00:00Z".clone_into(text)
+            "2024-01-01T00:00:00Z".clone_into(text);
         }
         Value::Array(items) => items.iter_mut().for_each(without_fractions),
         Value::Object(fields) => fields.values_mut().for_each(without_fractions),

@@ -125,9 +125,9 @@ impl Schedule {
         while end - before > 1 {
             let middle = before + (end - before) / 2;
             if next(middle).is_some() {
-                before = middle
+                before = middle;
             } else {
-                end = middle
+                end = middle;
             }
         }
         next(before)

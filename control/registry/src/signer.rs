@@ -108,7 +108,7 @@ mod tests {
     fn a_signer_has_a_domain_and_a_path() {
         let errors = |name: &str| {
             texts(&Errors::of(|errors| {
-                validate_signer_name(errors, &Path::root("s"), name)
+                validate_signer_name(errors, &Path::root("s"), name);
             }))
         };
         assert_eq!(errors("example.com/a.b"), [""; 0]);

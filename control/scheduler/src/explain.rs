@@ -121,7 +121,7 @@ pub async fn explain_pod(
         match (bound_to(&other), nominated_to(&other)) {
             _ if is_terminal(&other) => {}
             (Some(node), _) if other.uid() != pod.uid() => {
-                snapshot.set_pod(PodResources::new(&other), node, false)
+                snapshot.set_pod(PodResources::new(&other), node, false);
             }
             (None, Some(node)) => snapshot.nominate(&PodInfo::new(Arc::clone(&other)), node),
             _ => {}

@@ -99,7 +99,7 @@ impl Extenders {
         for (extender, answer) in futures::future::join_all(calls.collect::<Vec<_>>()).await {
             let answer = answer
                 .inspect_err(|error| {
-                    warn!(error, "extender failed to score nodes; ignoring its scores")
+                    warn!(error, "extender failed to score nodes; ignoring its scores");
                 })
                 .unwrap_or_default();
             for rated in items(&answer) {

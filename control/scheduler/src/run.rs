@@ -155,7 +155,7 @@ impl Drop for SlotGuard {
             self.shared.change(|state| {
                 state
                     .queue
-                    .finish(slot, self.cycle_time.take().unwrap_or_default())
+                    .finish(slot, self.cycle_time.take().unwrap_or_default());
             });
         }
     }

@@ -62,7 +62,7 @@ fn count_one(value: &Value, schema: &Structural, added: &mut usize) {
         (Value::Null, _) if !schema.nullable => *added += schema.default_bytes,
         (Value::Object(fields), _) => count_fields(fields, schema, added),
         (Value::Array(items), Some(schema)) => {
-            items.iter().for_each(|item| count_one(item, schema, added))
+            items.iter().for_each(|item| count_one(item, schema, added));
         }
         _ => {}
     }

@@ -180,7 +180,7 @@ impl Candidate {
                         lease = self.lease,
                         %error,
                         "failed to acquire the Lease; retrying"
-                    )
+                    );
                 }
                 Err(_) => {
                     tracing::debug!(
@@ -276,7 +276,7 @@ impl Candidate {
                     return;
                 }
                 Ok(Err(error)) => {
-                    tracing::warn!(lease = self.lease, %error, "failed to renew the Lease")
+                    tracing::warn!(lease = self.lease, %error, "failed to renew the Lease");
                 }
                 Err(_) => tracing::warn!(
                     lease = self.lease,
@@ -340,7 +340,7 @@ impl Candidate {
         match tokio::time::timeout(RETRY_PERIOD, self.replace(current, free)).await {
             Ok(Ok(_)) => tracing::debug!(lease = self.lease, "released the Lease"),
             Ok(Err(error)) => {
-                tracing::debug!(lease = self.lease, %error, "failed to release the Lease")
+                tracing::debug!(lease = self.lease, %error, "failed to release the Lease");
             }
             Err(_) => tracing::debug!(
                 lease = self.lease,

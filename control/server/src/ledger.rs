@@ -140,12 +140,12 @@ impl Ledger {
             match (event, &mut listing) {
                 (WatchEvent::Init, _) => listing = Some(Records::new()),
                 (WatchEvent::Apply(object), Some(listed)) => {
-                    listed.extend(decode(&object).map(|it| (object.name, it)))
+                    listed.extend(decode(&object).map(|it| (object.name, it)));
                 }
                 (WatchEvent::Delete(object), Some(listed)) => drop(listed.remove(&object.name)),
                 (WatchEvent::InitDone(_), _) => {
                     self.state.send_modify(|state| {
-                        state.relist(listing.take().unwrap_or_default(), Timestamp::now())
+                        state.relist(listing.take().unwrap_or_default(), Timestamp::now());
                     });
                     let revoked = self.state.borrow().revoked();
                     self.revoked.send_replace(Some(revoked));
@@ -271,7 +271,7 @@ impl Ledger {
                     user = it.spec.user,
                     revoked = it.spec.revoked,
                     "certificate recorded"
-                )
+                );
             }),
         }
     }

@@ -72,7 +72,7 @@ pub fn advance(
         CtState::REPLIED if idle_ticks(old, now) < STREAM_AFTER_TICKS => new.seen = old.seen,
         CtState::REPLIED => new.state = CtState::STREAM,
         _ if flow.tcp_flags != 0 => {
-            advance_tcp(&mut new, credible_flags(flow, peer_ack), entry_flags)
+            advance_tcp(&mut new, credible_flags(flow, peer_ack), entry_flags);
         }
         _ => {}
     }

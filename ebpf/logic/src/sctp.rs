@@ -27,7 +27,7 @@ pub(crate) fn update_crc32c(
             difference = multiply(difference, shift);
         }
         shift = multiply(shift, shift);
-        rest = rest >> 1;
+        rest >>= 1;
     }
     (u32::from_le_bytes(field) ^ difference).to_le_bytes()
 }

@@ -185,7 +185,7 @@ impl Match {
             match path.r#type.as_str() {
                 REGEX => REGEX_START.clone_into(&mut path.r#type),
                 PREFIX_REGEX => {
-                    (path.name, path.value) = (START.to_owned(), padded_start(&path.value))
+                    (path.name, path.value) = (START.to_owned(), padded_start(&path.value));
                 }
                 _ => {}
             }

@@ -20,7 +20,7 @@ pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
             .filter(|(digits, _)| !digits.starts_with('+'))?;
         match u8::from_str_radix(digits, 16).ok()? {
             byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => {
-                decoded.push(byte.into())
+                decoded.push(byte.into());
             }
             _ => decoded.extend(["%", &digits.to_ascii_uppercase()]),
         }

@@ -136,10 +136,10 @@ impl<K: Watchable> Informer<K> {
             match event {
                 WatchEvent::Init => self.write(Cache::begin_list),
                 WatchEvent::Apply(object) => {
-                    self.notify(self.write(|cache| cache.on_apply(object)))
+                    self.notify(self.write(|cache| cache.on_apply(object)));
                 }
                 WatchEvent::Delete(object) => {
-                    self.notify(self.write(|cache| cache.delete(&object)))
+                    self.notify(self.write(|cache| cache.delete(&object)));
                 }
                 WatchEvent::InitDone(version) => {
                     let changes = self.write(|cache| cache.end_list(version));

@@ -192,7 +192,7 @@ fn normalize(object: &mut Value, dir: &Path) {
                 resolve(path);
             }
             (key, Value::String(text)) if key.ends_with("-data") => {
-                text.retain(|it| !it.is_ascii_whitespace())
+                text.retain(|it| !it.is_ascii_whitespace());
             }
             _ => {}
         }

@@ -143,7 +143,7 @@ mod tests {
                         ..Commit::default()
                     },
                 )
-                .unwrap()
+                .unwrap();
         };
         update(7);
         let mut items = replica.reader(&[Kind::Service]).items().skip(2);

@@ -85,7 +85,7 @@ impl<K: Key> State<K> {
             Some(state @ KeyState::Processing) => *state = KeyState::ProcessingAndDirty(cause, now),
             None if self.set_aside.contains(&key) => {}
             None if self.waiting.len_of(key.namespace()) >= self.len_max => {
-                self.mark_stale(key.namespace())
+                self.mark_stale(key.namespace());
             }
             None => self.enqueue(key, cause, now),
         }

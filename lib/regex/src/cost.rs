@@ -172,7 +172,7 @@ impl ast::Visitor for Translation<'_> {
             ClassSetItem::Empty(_) | ClassSetItem::Union(_) => {}
             ClassSetItem::Literal(_) => self.add(1, 1),
             ClassSetItem::Range(range) => {
-                self.add(1, range.end.c as usize - range.start.c as usize + 1)
+                self.add(1, range.end.c as usize - range.start.c as usize + 1);
             }
             ClassSetItem::Ascii(class) => {
                 self.add(4, 128);

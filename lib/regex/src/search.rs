@@ -211,7 +211,7 @@ impl Search<'_> {
                     trans.matches_byte(byte).then(|| to(trans.next))
                 })),
                 State::Dense(dense) => {
-                    next.extend(byte.and_then(|byte| dense.matches_byte(byte)).map(to))
+                    next.extend(byte.and_then(|byte| dense.matches_byte(byte)).map(to));
                 }
                 State::Look { look, next } => {
                     budget.spend(LOOK_STEPS)?;

@@ -105,7 +105,7 @@ impl Registry {
     pub fn durations(&self, name: &str, help: &str) -> Family<Labels, Histogram> {
         let family = Family::<Labels, Histogram>::new_with_constructor(duration_histogram);
         self.with(|registry| {
-            registry.register_with_unit(name, help, Unit::Seconds, family.clone())
+            registry.register_with_unit(name, help, Unit::Seconds, family.clone());
         });
         family
     }

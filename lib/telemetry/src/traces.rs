@@ -309,7 +309,7 @@ mod tests {
                 .unwrap()
         };
         let trusted = record(never().sampler(), || {
-            receive_span(&trace_span!("request"), &headers, true)
+            receive_span(&trace_span!("request"), &headers, true);
         });
         assert_eq!(
             trusted[0].span_context.trace_id(),
@@ -325,7 +325,7 @@ mod tests {
             .is_empty()
         );
         let linked = record(Sampler::AlwaysOn, || {
-            receive_span(&trace_span!("request"), &headers, false)
+            receive_span(&trace_span!("request"), &headers, false);
         });
         assert_eq!(
             (linked[0].parent_span_id, linked[0].links.len()),

@@ -130,7 +130,7 @@ impl RandomObjects {
             0 => term["namespaces"] = json!([self.one_of(&NAMESPACES).0]),
             1 => {
                 term["namespaceSelector"] =
-                    json!({"matchLabels": {"team": self.one_of(&NAMESPACES).1}})
+                    json!({"matchLabels": {"team": self.one_of(&NAMESPACES).1}});
             }
             2 => term["namespaceSelector"] = json!({}),
             _ => {}

@@ -284,7 +284,7 @@ async fn adopt(launch: &Arc<Launch>, client: &Client) -> Result<Option<Process>,
                     pid = process.pid(),
                     %error,
                     "replacing the containerd of an earlier daemon"
-                )
+                );
             }
         }
     }

@@ -367,7 +367,7 @@ impl Client {
                     took: exchange.began.elapsed(),
                     ..exchange
                 },
-            )
+            );
         })
     }
 }

@@ -243,7 +243,7 @@ impl PodLog {
         let name = kept.get_mut(HEADER_LEN..end).unwrap_or_default();
         name.make_ascii_lowercase();
         let count = |tally: &mut Tally| {
-            tally.count(code(answer), micros(exchange.took), exchange.forwarded)
+            tally.count(code(answer), micros(exchange.took), exchange.forwarded);
         };
         match tables.names.get_mut(&*name) {
             Some(tally) => count(tally),

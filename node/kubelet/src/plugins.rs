@@ -107,7 +107,7 @@ async fn scan(context: &SharedContext, known: &mut BTreeMap<PathBuf, Known>) {
             (Ok(plugin), _) => tracing::info!(?plugin, "plugin registered"),
             (Err(error), Some(Err(before))) if error == before => {}
             (Err(error), _) => {
-                tracing::warn!(socket = %socket.display(), error, "failed to register plugin")
+                tracing::warn!(socket = %socket.display(), error, "failed to register plugin");
             }
         }
         known.insert(socket, Known { identity, outcome });

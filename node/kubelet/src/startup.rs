@@ -162,7 +162,7 @@ pub async fn run_with(
                 match listener {
                     Ok(listener) => server::run(listener, tls, context, pods, stop).await,
                     Err(error) => {
-                        tracing::error!(%error, "failed to duplicate the listening socket")
+                        tracing::error!(%error, "failed to duplicate the listening socket");
                     }
                 }
             }
@@ -207,7 +207,7 @@ impl Tasks {
         let context = self.context.clone();
         let stop = self.stop.clone();
         self.set.spawn(async move {
-            supervise(name, &stop, || start(context.clone(), stop.clone())).await
+            supervise(name, &stop, || start(context.clone(), stop.clone())).await;
         });
     }
 

@@ -114,7 +114,7 @@ async fn measure(cluster: &Cluster, clients: &mut Clients, world: &mut World) ->
             let mut load = clients.send(cluster, &connections, verb, count).await?;
             let at = settings([("clients", number)]);
             let mut add = |metric, unit, sample| {
-                world.add_at(subject, &format!("{name}_{metric}"), unit, &at, sample)
+                world.add_at(subject, &format!("{name}_{metric}"), unit, &at, sample);
             };
             add("rate", Unit::PerSecond, load.rate());
             add(

@@ -77,8 +77,8 @@ fn handle_signals_on_own_stack() {
         ss_size: memory.len(),
     };
     // SAFETY: the memory is never freed, and nothing else uses it.
-    assert_eq!(
-        unsafe { libc::sigaltstack(&stack, std::ptr::null_mut()) },
+    let result = unsafe { libc::sigaltstack(&stack, std::ptr::null_mut()) };
+    assert_eq!(result,
         0
     );
 }

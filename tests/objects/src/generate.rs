@@ -70,7 +70,7 @@ impl<'a> Generator<'a> {
             }
             Value::Array(items) => match items.iter_mut().choose(&mut self.random) {
                 Some(item) if self.random.random_bool(0.85) => {
-                    self.mutate(&resolved["items"], field, item)
+                    self.mutate(&resolved["items"], field, item);
                 }
                 _ => items.push(self.value(&resolved["items"], field, 0)),
             },

@@ -389,7 +389,7 @@ impl<'a> Worker<'a> {
         for count in REPLICA_COUNTS {
             match object.pointer_mut(count) {
                 Some(count) if is_large && self.generator.random.random_bool(0.2) => {
-                    *count = i32::MAX.into()
+                    *count = i32::MAX.into();
                 }
                 Some(count) if !is_large && count.as_i64() > Some(3) => *count = 3.into(),
                 _ => {}

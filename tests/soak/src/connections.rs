@@ -128,7 +128,7 @@ impl Connection<'_> {
                 Ok(0) => bail!("closed by the peer"),
                 Ok(len) => response.push_str(&String::from_utf8_lossy(&buffer[..len])),
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                    run.check_interrupt()?
+                    run.check_interrupt()?;
                 }
                 Err(error) => return Err(error.into()),
             }

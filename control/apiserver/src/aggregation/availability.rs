@@ -122,7 +122,7 @@ impl Prober {
                     let prober = Arc::clone(self);
                     let started = remote.clone();
                     let probe = async move {
-                        crate::task::restarting("api-service", || prober.probe(&started)).await
+                        crate::task::restarting("api-service", || prober.probe(&started)).await;
                     };
                     let task = AbortOnDropHandle::new(tokio::spawn(probe));
                     probed.insert(remote.name.clone(), (remote, task));

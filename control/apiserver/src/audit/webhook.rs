@@ -104,7 +104,7 @@ async fn post(server: &WebhookServer, batch: &[Bytes]) -> Result<(), CallError> 
             Ok(_) | Err(CallError::Malformed(_)) => return Ok(()),
             Err(error) if attempt + 1 == ATTEMPTS_MAX => return Err(error),
             Err(error) => {
-                tracing::warn!(%error, "failed to send audit events to webhook; retrying")
+                tracing::warn!(%error, "failed to send audit events to webhook; retrying");
             }
         }
         tokio::time::sleep(RETRY.saturating_mul(2_u32.pow(attempt))).await;

@@ -256,10 +256,7 @@ impl ServiceAccountTokens {
                 let mut dropped = self.dropped.subscribe();
                 let key = key.clone();
                 async move {
-                    dropped
-                        .wait_for(|dropped| dropped.contains(&key))
-                        .await
-                        .map_or((), drop)
+                    let _closed = dropped.wait_for(|dropped| dropped.contains(&key)).await;
                 }
             });
         }

@@ -133,7 +133,7 @@ impl Peers {
                     match self.renew().await {
                         Ok(()) => renewed = Some(Instant::now()),
                         Err(error) => {
-                            tracing::debug!(%error, "failed to renew the API server's Lease")
+                            tracing::debug!(%error, "failed to renew the API server's Lease");
                         }
                     }
                 }

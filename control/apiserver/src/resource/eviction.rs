@@ -65,10 +65,10 @@ pub(super) async fn evict(
         match budget(writer, target, pod)? {
             // The pod is evicted outside the budget. This must still hold when it is deleted.
             Some((_, existing)) if can_evict_unhealthy(&existing, pod) => {
-                pin_version(&mut options, &current)
+                pin_version(&mut options, &current);
             }
             Some((budget, _)) => {
-                consume_disruption(writer, &write_options, &budget, &target.name).await?
+                consume_disruption(writer, &write_options, &budget, &target.name).await?;
             }
             None => {}
         }

@@ -83,7 +83,7 @@ pub(super) fn after_create(
     // Custom resources have no structs that are always present.
     let built_in = target.served.definition.is_none();
     with_kind(target, Part::Main, |kind| {
-        managers.create(kind, &writer, &object.to_json(), built_in)
+        managers.create(kind, &writer, &object.to_json(), built_in);
     });
     encode_managers(&managers)
 }
@@ -146,7 +146,7 @@ pub(super) fn after_update(
             now: Timestamp::now(),
         };
         with_kind(target, part, |kind| {
-            managers.update(kind, &writer, &before, &after)
+            managers.update(kind, &writer, &before, &after);
         });
     }
     encode_managers(&managers)

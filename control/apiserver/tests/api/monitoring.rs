@@ -78,7 +78,7 @@ async fn a_component_port_serves_only_its_metrics_and_only_with_permission() {
     tokio::spawn(async move {
         api.serve_component(SCHEDULER, listener, tls, stop)
             .await
-            .unwrap()
+            .unwrap();
     });
     get(
         &listening.server.api.client("system:kube-scheduler", &[]),

@@ -69,7 +69,7 @@ impl Hooks {
                     }
                     "/close" => close(&connection).await,
                     "/restart" if !hooks.restarted.swap(true, Ordering::Relaxed) => {
-                        close(&connection).await
+                        close(&connection).await;
                     }
                     _ => {}
                 }

@@ -112,7 +112,7 @@ fn walk(
         }
         (Shape::Map { .. }, _) if is_untyped(shapes, id) => {}
         (Shape::Map { .. }, other) => {
-            error(path, format!("expected map, got &{{{}}}", plain(other)))
+            error(path, format!("expected map, got &{{{}}}", plain(other)));
         }
         (_, other) => error(path, format!("expected list, got &{{{}}}", plain(other))),
     }

@@ -195,7 +195,7 @@ impl Reconciler for Controller {
                 Write::Delete(record) => {
                     self.records
                         .delete_unchanged(record, DeleteParams::default())
-                        .await?
+                        .await?;
                 }
             }
         }

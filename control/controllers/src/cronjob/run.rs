@@ -160,7 +160,7 @@ impl Reconciler for Controller {
         let cron_job = &observed.cron_job;
         self.cron_jobs
             .update_status(cron_job, |cron_job| {
-                cron_job.status = Some(plan.status.clone())
+                cron_job.status = Some(plan.status.clone());
             })
             .await?;
         for (kind, reason, message) in &plan.events {

@@ -106,7 +106,7 @@ pub(super) fn plan<'a>(
         let old = alive(node).find(|pod| !daemon.is_updated(pod));
         match (new, old) {
             _ if node.placement != Placement::Run => {
-                busy += usize::from(new.is_some() && old.is_some())
+                busy += usize::from(new.is_some() && old.is_some());
             }
             (None, Some(old)) if daemon.is_available(old) => candidates.push((node.name, old)),
             // Replacing a pod that is not available makes nothing worse.

@@ -214,7 +214,7 @@ impl Controller {
                 self.replica_sets
                     .objects
                     .delete(set, DeleteParams::background())
-                    .await?
+                    .await?;
             }
         }
         Ok(())

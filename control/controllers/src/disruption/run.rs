@@ -132,7 +132,7 @@ impl Reconciler for Controller {
         }
         self.budgets
             .update_status(&observed.budget, |budget| {
-                budget.status = Some(plan.status.clone())
+                budget.status = Some(plan.status.clone());
             })
             .await?;
         // Custom resources are not watched.

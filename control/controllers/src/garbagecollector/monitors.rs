@@ -213,7 +213,7 @@ fn process_event(
                 name = object.name,
                 %error,
                 "failed to decode object metadata"
-            )
+            );
         };
         object
             .decode::<Object>()

@@ -236,7 +236,7 @@ impl Caches {
             match load(reference) {
                 Ok(pem) => bundle.extend([&pem, "\n"]),
                 Err(new) => {
-                    problem = problem.or(Some(new.at(format!("caCertificateRefs[{index}]"))))
+                    problem = problem.or(Some(new.at(format!("caCertificateRefs[{index}]"))));
                 }
             }
         }

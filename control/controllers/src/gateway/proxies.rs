@@ -148,7 +148,7 @@ pub(super) fn plan(caches: &Caches) -> Vec<Write> {
         subjects: Some(chosen.iter().map(subject).collect()),
     });
     let binding = Change::plan(caches.bindings.get(&key), wanted, |wanted, it| {
-        it.subjects = wanted.subjects
+        it.subjects = wanted.subjects;
     });
     let added = nodes
         .into_iter()

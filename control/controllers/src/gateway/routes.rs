@@ -142,7 +142,7 @@ impl<const KIND: usize> Store for Cache<KIND> {
 
     fn on_change(&self, handler: Handler) {
         self.0.informer().on_change(move |change| {
-            handler([&change.old, &change.new].map(|it| Some(&*it.as_ref()?.0)))
+            handler([&change.old, &change.new].map(|it| Some(&*it.as_ref()?.0)));
         });
     }
 

@@ -469,7 +469,7 @@ fn annotated(caches: &Caches, spec: &Value, annotations: &[(&str, &str)]) -> (Pa
                 part = Some(serde_json::from_slice(json).unwrap());
             }
             Write::Warning(_, problem) if problem.reason != "AddressNotAssigned" => {
-                warnings.push(problem.message)
+                warnings.push(problem.message);
             }
             _ => {}
         }

@@ -291,8 +291,8 @@ impl Triggers {
                     caches,
                     queue: &queue,
                     cause,
-                })
-            })
+                });
+            });
         }
     }
 }
@@ -371,7 +371,7 @@ fn watch_gateway_api(caches: &Caches, triggers: &Triggers) {
     for kind in RouteKind::ALL {
         let waker = triggers.waker(kind.name());
         caches.routes.of(kind).on_change(Box::new(move |change| {
-            waker(&|wake| wake.route_change(kind, change))
+            waker(&|wake| wake.route_change(kind, change));
         }));
     }
     triggers.on(
@@ -402,7 +402,7 @@ fn watch_others(caches: &Caches, triggers: &Triggers) {
         }
     });
     triggers.on(&caches.ingress_classes, "IngressClass", |wake, _| {
-        wake.ingresses()
+        wake.ingresses();
     });
     triggers.on(&caches.ingresses, "Ingress", |wake, change| {
         wake.key(Key::Ingresses);
@@ -416,7 +416,7 @@ fn watch_others(caches: &Caches, triggers: &Triggers) {
             change.each().for_each(|it| {
                 hosts::claimed(it)
                     .into_iter()
-                    .for_each(|host| wake.competing(host, namespace(&**it)))
+                    .for_each(|host| wake.competing(host, namespace(&**it)));
             });
         }
     });
@@ -430,7 +430,7 @@ fn watch_others(caches: &Caches, triggers: &Triggers) {
         }
     });
     triggers.on(&caches.services, "Service", |wake, change| {
-        wake.service(change)
+        wake.service(change);
     });
     triggers.on(&caches.parts, "Secret", |wake, change| {
         let [old, new] = [&change.old, &change.new].map(|part| {
@@ -466,7 +466,7 @@ fn watch_others(caches: &Caches, triggers: &Triggers) {
             .for_each(|key| wake.key(key));
     });
     triggers.on(&caches.pools, "LoadBalancerIPPool", |wake, _| {
-        wake.exposures()
+        wake.exposures();
     });
     triggers.on(&caches.bindings, "RoleBinding", |wake, _| wake.exposures());
     triggers.on(&caches.nodes, "Node", |wake, change| {

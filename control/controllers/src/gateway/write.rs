@@ -92,7 +92,7 @@ pub(super) fn plan_part(caches: &Caches, key: &Key, part: Option<&Part>) -> Vec<
             .get(&ObjectKey::new("", NAMESPACE))
             .is_none();
     let change = Change::plan(current_part(caches, key), wanted, |wanted, it| {
-        it.data = wanted.data
+        it.data = wanted.data;
     });
     lacks_namespace
         .then_some(Write::Namespace)

@@ -64,7 +64,7 @@ pub(super) fn plan_counting(
             // The completed indexes are the record.
             Some(Outcome::Succeeded) if is_indexed(tally.spec) => {}
             Some(Outcome::Succeeded) if has_room => {
-                succeeded.push(uid(member.pod.as_ref()).to_owned())
+                succeeded.push(uid(member.pod.as_ref()).to_owned());
             }
             Some(Outcome::Failed) if has_room => failed.push(uid(member.pod.as_ref()).to_owned()),
             // The next reconcile records it.

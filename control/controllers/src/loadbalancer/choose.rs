@@ -102,7 +102,8 @@ pub(super) fn choose(
                     ));
                 }
                 Some(holder) => {
-                    choice.missing = Some(format!("the requested address {ip} belongs to {holder}"))
+                    choice.missing =
+                        Some(format!("the requested address {ip} belongs to {holder}"));
                 }
                 None if choice.given.contains(&ip) => {}
                 None => choice.given.push(ip),
@@ -123,7 +124,7 @@ pub(super) fn choose(
             None => {
                 choice.missing = Some(format!(
                     "no pool for this Service has a free {family} address"
-                ))
+                ));
             }
         }
     }

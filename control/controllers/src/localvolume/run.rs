@@ -222,7 +222,7 @@ impl Controller {
             Step::Modify(new) => {
                 self.claims
                     .update_status(claim, |claim| {
-                        resize::mark_modification(claim, new.as_ref(), now())
+                        resize::mark_modification(claim, new.as_ref(), now());
                     })
                     .await?;
                 if new.is_some() {

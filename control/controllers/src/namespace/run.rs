@@ -138,7 +138,7 @@ impl Reconciler for Controller {
         let Observed { namespace, now, .. } = observed;
         let conditions = plan::conditions(namespace, remains, *now);
         let set_conditions = |namespace: &mut Namespace| {
-            namespace.status.get_or_insert_default().conditions = Some(conditions)
+            namespace.status.get_or_insert_default().conditions = Some(conditions);
         };
         self.namespaces
             .update_status(namespace, set_conditions)
@@ -215,7 +215,7 @@ impl Controller {
         {
             // An aggregated API need not have the verb.
             Err(kube::Error::Api(status)) if status.is_not_found() || status.code == 405 => {
-                delete_each(&api).await?
+                delete_each(&api).await?;
             }
             deleted => drop(deleted?),
         }

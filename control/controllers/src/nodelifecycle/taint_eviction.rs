@@ -24,7 +24,7 @@ pub(crate) fn plan_eviction(
         match min_toleration_time(pod, &hard, now) {
             TolerationTime::Infinite => {}
             TolerationTime::For(left) if left.is_positive() => {
-                next = Some(next.map_or(left, |next| next.min(left)))
+                next = Some(next.map_or(left, |next| next.min(left)));
             }
             TolerationTime::For(_) => evict.push(Arc::clone(pod)),
         }

@@ -35,7 +35,7 @@ pub(super) async fn run(context: &Context) {
             return;
         };
         pod_claims(pod).for_each(|claim| {
-            keys.add(ObjectKey::new(namespace(pod.as_ref()), &claim.name), "Pod")
+            keys.add(ObjectKey::new(namespace(pod.as_ref()), &claim.name), "Pod");
         });
     });
     context.run(controller, queue).await;

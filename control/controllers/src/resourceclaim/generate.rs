@@ -248,7 +248,7 @@ impl Reconciler for Controller {
                 Source::New(claim) => {
                     let created = self.claims.create(claim).await;
                     name(&created.inspect_err(|error| {
-                        failed(format!("create ResourceClaim: {}", error.answer()))
+                        failed(format!("create ResourceClaim: {}", error.answer()));
                     })?)
                     .to_owned()
                 }

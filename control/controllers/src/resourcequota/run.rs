@@ -211,7 +211,7 @@ impl Reconciler for Controller {
         let Some(planned) = plan else { return Ok(()) };
         self.quotas
             .update_status(&observed.quota, |quota| {
-                quota.status.clone_from(&planned.status)
+                quota.status.clone_from(&planned.status);
             })
             .await
     }

@@ -183,7 +183,7 @@ impl Reconciler for Controller {
                         message,
                     ),
                     Err(error) => {
-                        report(&self.recorder, service, self.count("FailedRescale"), error)
+                        report(&self.recorder, service, self.count("FailedRescale"), error);
                     }
                 }
             }
@@ -193,7 +193,7 @@ impl Reconciler for Controller {
             if state.as_ref() != Some(&member.state) {
                 self.services
                     .update_status(&member.service, |service| {
-                        State::set(service, state.as_ref())
+                        State::set(service, state.as_ref());
                     })
                     .await?;
             }

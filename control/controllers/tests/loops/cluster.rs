@@ -200,7 +200,7 @@ impl Control {
         tasks.spawn(async move {
             skep_scheduler::run(own, informers, scheduler, token)
                 .await
-                .unwrap()
+                .unwrap();
         });
         Self { stop, tasks }
     }

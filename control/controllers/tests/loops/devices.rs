@@ -222,7 +222,7 @@ async fn a_claim_is_made_allocated_and_deleted_once_despite_crashes() {
                 .to_string()
                 .contains("cannot allocate") =>
             {
-                site.delete("holder").await
+                site.delete("holder").await;
             }
             _ => return job["status"]["phase"] == "Succeeded" && all == ["none:0"],
         }

@@ -39,7 +39,7 @@ pub(crate) fn status(
                 reason: "InvalidCABundle",
                 message: "The conversion webhook CABundle is invalid",
             }
-            .set(&mut status, now.clone())
+            .set(&mut status, now.clone());
         }
         None if !established => Condition {
             kind: "Established",

@@ -191,7 +191,7 @@ mod tests {
     fn graph(links: &[(&str, &str, &str)]) -> Graph {
         let mut graph = Graph::default();
         links.iter().for_each(|(from, to, verdict)| {
-            graph.add(flow(from, to, verdict), &nodes(), Instant::now())
+            graph.add(flow(from, to, verdict), &nodes(), Instant::now());
         });
         graph
     }

@@ -248,7 +248,7 @@ impl Watches {
                     );
                 }
                 Err(StoreError::Compacted { compact_revision }) => {
-                    compacted = Some(compact_revision + 1)
+                    compacted = Some(compact_revision + 1);
                 }
                 Err(error) => return Err(error_status(&error)),
             }

@@ -217,7 +217,7 @@ async fn a_watch_says_why_it_ends() {
     let mut watches = Watches::new(&served).await;
     let id = watches
         .create("a", |request| {
-            (request.start_revision, request.watch_id) = (2, 7)
+            (request.start_revision, request.watch_id) = (2, 7);
         })
         .await
         .watch_id;
@@ -228,7 +228,7 @@ async fn a_watch_says_why_it_ends() {
     );
     watches
         .create("a", |request| {
-            request.start_revision = ended.compact_revision
+            request.start_revision = ended.compact_revision;
         })
         .await;
     assert_eq!(
@@ -266,7 +266,7 @@ async fn large_revisions_come_in_fragments() {
     let mut watches = Watches::new(&served).await;
     watches
         .create("a", |request| {
-            (request.fragment, request.range_end) = (true, "b".into())
+            (request.fragment, request.range_end) = (true, "b".into());
         })
         .await;
     let large = |key: &'static str| Op::Put {

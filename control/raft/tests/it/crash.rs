@@ -30,7 +30,7 @@ async fn child() {
     let writers = (0..WRITERS).map(|writer| {
         let store = store.clone();
         tokio::spawn(async move {
-            write_numbers(&store, &writer.to_string(), VALUE_BYTES, say_ack).await
+            write_numbers(&store, &writer.to_string(), VALUE_BYTES, say_ack).await;
         })
     });
     futures::future::join_all(writers).await;

@@ -60,7 +60,7 @@ async fn member() {
     thread::spawn(move || {
         std::io::stdin()
             .lines()
-            .for_each(|order| line.set_cut(order.unwrap() == "cut"))
+            .for_each(|order| line.set_cut(order.unwrap() == "cut"));
     });
     let store = fleet::open(options).await;
     let report = |ack| {

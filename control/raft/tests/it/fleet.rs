@@ -203,7 +203,7 @@ pub(crate) async fn open(options: Options) -> Store {
         loop {
             match Store::open(options.clone()).await {
                 Err(OpenError::Locked { .. }) => {
-                    tokio::time::sleep(Duration::from_millis(20)).await
+                    tokio::time::sleep(Duration::from_millis(20)).await;
                 }
                 opened => return opened.unwrap(),
             }

@@ -76,7 +76,7 @@ impl Kind for ApiServices {
                 "only v1 may have an empty group and it better be legacy kube",
             ),
             group => {
-                errors.invalid_each(&path.child("group"), group, names::dns1123_subdomain(group))
+                errors.invalid_each(&path.child("group"), group, names::dns1123_subdomain(group));
             }
         }
         errors.invalid_each(

@@ -170,7 +170,7 @@ fn validate_strategy(errors: &mut Errors, path: &Path<'_>, strategy: &Deployment
             "may not be specified when strategy `type` is 'Recreate'",
         ),
         ("RollingUpdate", None) => {
-            errors.required(&at, "this should be defaulted and never be nil")
+            errors.required(&at, "this should be defaulted and never be nil");
         }
         ("RollingUpdate", Some(rolling)) => {
             let unavailable = rolling.max_unavailable.as_ref();

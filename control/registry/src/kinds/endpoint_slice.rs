@@ -175,10 +175,10 @@ fn validate_address(errors: &mut Errors, path: &Path<'_>, address: &str, kind: &
     match (kind, names::ip(address)) {
         ("FQDN", _) => errors.invalid_each(path, address, names::dns1123_subdomain(address)),
         ("IPv4", Ok(ip)) if !ip.is_ipv4() => {
-            errors.invalid(path, address, "must be an IPv4 address")
+            errors.invalid(path, address, "must be an IPv4 address");
         }
         ("IPv6", Ok(ip)) if !ip.is_ipv6() => {
-            errors.invalid(path, address, "must be an IPv6 address")
+            errors.invalid(path, address, "must be an IPv6 address");
         }
         ("IPv4" | "IPv6", _) => endpoint::validate_ip(errors, path, address),
         _ => {}

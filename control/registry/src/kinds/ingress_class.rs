@@ -120,7 +120,7 @@ fn validate_parameters(
             name => errors.invalid_each(&at, name, names::dns1123_label(name)),
         },
         Some("Cluster") if namespace.is_some() => {
-            errors.forbidden(&at, "`parameters.scope` is set to 'Cluster'")
+            errors.forbidden(&at, "`parameters.scope` is set to 'Cluster'");
         }
         Some("Cluster") => {}
         Some(other) => errors.not_supported(&path.child("scope"), other, &["Cluster", "Namespace"]),

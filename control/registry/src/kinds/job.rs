@@ -165,7 +165,7 @@ fn validate_own_selection(errors: &mut Errors, job: &Job, spec: &JobSpec) {
         match labels.and_then(|labels| labels.get(key)) {
             None => errors.required(&path.key(key), &detail),
             Some(value) if value != expected => {
-                errors.invalid(&path.key(key), value.as_str(), &detail)
+                errors.invalid(&path.key(key), value.as_str(), &detail);
             }
             Some(_) => {}
         }

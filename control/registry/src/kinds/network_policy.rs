@@ -166,7 +166,7 @@ fn validate_peers(errors: &mut Errors, path: &Path<'_>, peers: Option<&[NetworkP
         match (selects, peer.ip_block.is_some()) {
             (false, false) => errors.required(&path, "must specify a peer"),
             (true, true) => {
-                errors.forbidden(&path, "may not specify both ipBlock and another peer")
+                errors.forbidden(&path, "may not specify both ipBlock and another peer");
             }
             _ => {}
         }

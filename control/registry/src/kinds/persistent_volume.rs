@@ -248,7 +248,7 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &PersistentVolumeSp
         .map(|affinity| affinity.required.as_ref())
     {
         Some(Some(required)) => {
-            validate_node_selector(errors, &path.child("nodeAffinity.required"), required)
+            validate_node_selector(errors, &path.child("nodeAffinity.required"), required);
         }
         Some(None) => {
             errors.required(

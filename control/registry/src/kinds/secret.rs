@@ -119,7 +119,7 @@ fn validate_type(errors: &mut Errors, path: &Path<'_>, secret: &Secret) {
         }
         "kubernetes.io/dockercfg" => validate_json(errors, path, secret, ".dockercfg"),
         "kubernetes.io/dockerconfigjson" => {
-            validate_json(errors, path, secret, ".dockerconfigjson")
+            validate_json(errors, path, secret, ".dockerconfigjson");
         }
         "kubernetes.io/basic-auth"
             if entry("username").is_none() && entry("password").is_none() =>

@@ -397,7 +397,7 @@ mod tests {
             [format!("spec: Forbidden: {UPDATABLE}")]
         );
         let new = stateful_set(|v| {
-            v["spec"]["updateStrategy"] = json!({"type": "OnDelete", "rollingUpdate": {}})
+            v["spec"]["updateStrategy"] = json!({"type": "OnDelete", "rollingUpdate": {}});
         });
         assert_eq!(
             texts(&StatefulSets::create_errors(&new)),

@@ -70,7 +70,7 @@ impl Kind for StorageClasses {
             Some("Immediate" | "WaitForFirstConsumer") => {}
             None => errors.required(&path, ""),
             Some(other) => {
-                errors.not_supported(&path, other, &["Immediate", "WaitForFirstConsumer"])
+                errors.not_supported(&path, other, &["Immediate", "WaitForFirstConsumer"]);
             }
         }
         validate_topologies(

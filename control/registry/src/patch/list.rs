@@ -45,7 +45,7 @@ fn new_items(patch: &[Value], node: SchemaNode<'_>) -> Result<Vec<Value>, PatchE
             Value::Object(item) => match directive(item)? {
                 Some(Directive::Replace | Directive::Delete) => {}
                 Some(Directive::Merge) | None => {
-                    items.push(Value::Object(merge_map(Map::new(), item, node)?))
+                    items.push(Value::Object(merge_map(Map::new(), item, node)?));
                 }
             },
             value => items.push(value.clone()),

@@ -75,7 +75,7 @@ pub fn effective_spec(pod: &Pod) -> Cow<'_, PodSpec> {
             (&mut largest.limits, &wanted.limits),
         ] {
             list.iter_mut().for_each(|list| {
-                list.retain(|name, _| named.iter().any(|named| named.contains_key(name)))
+                list.retain(|name, _| named.iter().any(|named| named.contains_key(name)));
             });
         }
         effective.to_mut().resources = Some(largest);

@@ -333,7 +333,7 @@ fn validate_platform(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
             .zip(sources)
         {
             name.iter().for_each(|name| {
-                errors.invalid_each(&path.child(field), name, names::dns1123_subdomain(name))
+                errors.invalid_each(&path.child(field), name, names::dns1123_subdomain(name));
             });
         }
         match sources.iter().filter(|source| source.is_some()).count() {

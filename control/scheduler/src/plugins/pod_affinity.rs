@@ -148,7 +148,7 @@ impl Plugin for InterPodAffinity {
         for term in snapshot.terms_selecting(own) {
             match term.kind {
                 Required => {
-                    weighted.push((self.hard_pod_affinity_weight, count_having(snapshot, term)))
+                    weighted.push((self.hard_pod_affinity_weight, count_having(snapshot, term)));
                 }
                 Preferred(weight) => weighted.push((weight, count_having(snapshot, term))),
                 RequiredAnti => {}

@@ -54,7 +54,7 @@ impl Subject<'_> {
         let content = sequence(&fields);
         let signature = key.sign(&content)?;
         let signature = yasna::construct_der(|writer| {
-            writer.write_bitvec_bytes(&signature, 8 * signature.len())
+            writer.write_bitvec_bytes(&signature, 8 * signature.len());
         });
         Ok(super::encode(&pem::Pem::new(
             label,
@@ -94,7 +94,7 @@ fn sequence(elements: &[Vec<u8>]) -> Vec<u8> {
         writer.write_sequence(|sequence| {
             elements
                 .iter()
-                .for_each(|element| sequence.next().write_der(element))
+                .for_each(|element| sequence.next().write_der(element));
         });
     })
 }

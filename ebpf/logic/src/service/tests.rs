@@ -34,8 +34,8 @@ fn a_node_port_answers_at_the_addresses_of_nodes_only() {
     let node = Node::new(0, 2, 0);
     let expose = |any| {
         node.expose(key(any, 30_080, PROTO_TCP), |it| {
-            it.flags = SvcFlags::NODE_PORT
-        })
+            it.flags = SvcFlags::NODE_PORT;
+        });
     };
     let decide = |client, dst| {
         let flow = TestFlow::to(dst, 30_080, PROTO_TCP);
@@ -518,7 +518,7 @@ fn an_external_ip_does_not_take_the_calls_of_daemons() {
     daemon.is_daemon = true;
     for (address, action) in [(OUTSIDE, PASS), (NODE, Action::Translate)] {
         node.expose(key(address, 443, PROTO_TCP), |it| {
-            it.flags = SvcFlags::EXTERNAL_IP
+            it.flags = SvcFlags::EXTERNAL_IP;
         });
         let flow = TestFlow::to(address, 443, PROTO_TCP);
         assert_eq!(daemon.connect(&node, flow), action);

@@ -351,7 +351,7 @@ fn ports(list: Option<&[NetworkPolicyPort]>, at: &str, reporter: &mut Reporter<'
                 let last = port.end_port.unwrap_or(*number);
                 match (u16::try_from(*number), u16::try_from(last)) {
                     (Ok(first), Ok(last)) if first > 0 => {
-                        rule.blocks.extend(Ports::range(proto, first, last))
+                        rule.blocks.extend(Ports::range(proto, first, last));
                     }
                     _ => reporter.add(field("port"), &format!("{number}-{last}")),
                 }

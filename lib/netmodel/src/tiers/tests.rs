@@ -93,7 +93,7 @@ fn backed(spec: Value) -> Model {
 fn without(model: &Model, failed: &[usize]) -> ServiceSpec {
     let mut adjustments = Adjustments::default();
     failed.iter().for_each(|host| {
-        adjustments.set_failure(end(*host), Some(Ejection::Refused), Duration::ZERO)
+        adjustments.set_failure(end(*host), Some(Ejection::Refused), Duration::ZERO);
     });
     adjustments.apply(model.specs().next().unwrap(), Duration::ZERO)
 }

@@ -129,11 +129,11 @@ impl Encoder {
                 fin,
             } => self.headers(out, HEADERS, *stream, headers, *fin),
             Frame::Reset { stream, status } => {
-                numbers(out, RST_STREAM, &[stream & STREAM_ID_MAX, *status])
+                numbers(out, RST_STREAM, &[stream & STREAM_ID_MAX, *status]);
             }
             Frame::Ping { id } => numbers(out, PING, &[*id]),
             Frame::GoAway { last, status } => {
-                numbers(out, GOAWAY, &[last & STREAM_ID_MAX, *status])
+                numbers(out, GOAWAY, &[last & STREAM_ID_MAX, *status]);
             }
             Frame::Data { stream, bytes, fin } => data(out, *stream, bytes, *fin),
             Frame::Other { .. } => {}

@@ -28,7 +28,7 @@ pub(super) fn write(dir: &Path, mirrors: &[(String, String)]) -> io::Result<()> 
         let file = entry.path().join("hosts.toml");
         match fs::read_to_string(&file) {
             Ok(current) if files.get(&*registry) == Some(&current) => {
-                drop(files.remove(&*registry))
+                drop(files.remove(&*registry));
             }
             Ok(current) if current.starts_with(MARK) => fs::remove_file(file)?,
             _ => {}

@@ -101,7 +101,7 @@ fn answer(question: &Message) -> Message {
         }
         // As some servers do, though the name exists.
         ("example.com.", RecordType::AAAA) => {
-            answer.metadata.response_code = ResponseCode::ServFail
+            answer.metadata.response_code = ResponseCode::ServFail;
         }
         _ => {
             answer.metadata.response_code = ResponseCode::NXDomain;

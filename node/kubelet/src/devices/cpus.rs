@@ -182,7 +182,7 @@ pub(crate) async fn reconcile(context: SharedContext) {
                         container = name,
                         %error,
                         "failed to update the container's cpuset"
-                    )
+                    );
                 }
             }
         }

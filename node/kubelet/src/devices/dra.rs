@@ -538,7 +538,7 @@ async fn delete_slices(context: &SharedContext, more_fields: &str) -> bool {
         .and_then(|answer| answer.map_err(crate::chain));
     deleted
         .inspect_err(|error| {
-            tracing::warn!(error, "failed to delete ResourceSlices of absent drivers")
+            tracing::warn!(error, "failed to delete ResourceSlices of absent drivers");
         })
         .is_ok()
 }

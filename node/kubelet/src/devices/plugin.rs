@@ -135,7 +135,7 @@ impl Plugins {
             self.change(|all| {
                 all.values_mut()
                     .filter(|it| is_over(it))
-                    .for_each(|it| it.devices.clear())
+                    .for_each(|it| it.devices.clear());
             });
         }
         let resources = self.resources.lock();

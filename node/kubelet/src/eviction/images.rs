@@ -58,7 +58,7 @@ impl Images {
                     tracing::info!(image = names, bytes = image.size, "unused image removed");
                 }
                 Err(error) => {
-                    tracing::warn!(image = image.id, %error, "failed to remove unused image")
+                    tracing::warn!(image = image.id, %error, "failed to remove unused image");
                 }
             }
         }

@@ -154,7 +154,7 @@ pub(super) fn of_node(root_dir: &Path) -> Vec<Credential> {
                     ?file,
                     error,
                     "invalid registry credentials; skipping the file"
-                )
+                );
             })
             .ok()
     };

@@ -61,7 +61,7 @@ impl LogLinks {
                     pod = %key,
                     %error,
                     "failed to link container logs; log shippers miss them"
-                )
+                );
             }
         }
     }

@@ -52,7 +52,7 @@ pub(crate) async fn run(
                     node = options.node_name,
                     %error,
                     "failed to register the Node; retrying"
-                )
+                );
             }
         }
         tokio::time::sleep(retry).await;

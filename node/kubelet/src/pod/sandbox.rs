@@ -118,7 +118,7 @@ async fn run(
     omitted_metadata(&pod).for_each(|message| {
         context
             .recorder
-            .warning(&pod, None, "LimitExceeded", message)
+            .warning(&pod, None, "LimitExceeded", message);
     });
     let request = v1::RunPodSandboxRequest {
         config: Some(config),
@@ -184,6 +184,6 @@ pub(crate) async fn ensure_volumes(
     mounted.inspect_err(|error| {
         context
             .recorder
-            .warning(&pod, None, "FailedMount", skep_informer::describe(error))
+            .warning(&pod, None, "FailedMount", skep_informer::describe(error));
     })
 }

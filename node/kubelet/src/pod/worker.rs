@@ -437,7 +437,7 @@ impl Worker {
             Ok(Some(pod)) if newer(&pod, &self.pod) => self.set_pod(pod),
             Ok(_) => {}
             Err(error) if gone(&error) => {
-                tracing::debug!(pod = %self.key, "pod was deleted; skipping status update")
+                tracing::debug!(pod = %self.key, "pod was deleted; skipping status update");
             }
             // A policy may refuse any status. That must not keep the pod from being deleted.
             Err(error) if report::is_refused(&error) => {
@@ -538,7 +538,7 @@ impl Worker {
                     tracing::debug!(container = name, "removed an old container");
                 }
                 Action::Start { name, attempt } => {
-                    self.start(&mut with_ips, &name, attempt, runtime, now)
+                    self.start(&mut with_ips, &name, attempt, runtime, now);
                 }
                 Action::Stop {
                     id,

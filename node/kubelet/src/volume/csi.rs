@@ -261,7 +261,7 @@ async fn usage(context: &SharedContext, dir: &Path) -> Option<Usage> {
             %error,
             volume = record.volume_handle,
             "failed to get volume stats"
-        )
+        );
     });
     let answer = answer.ok()?;
     let amounts = |unit: Unit| {

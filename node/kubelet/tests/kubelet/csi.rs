@@ -284,7 +284,7 @@ async fn volumes_of_a_driver_are_staged_once_and_published_for_each_pod() {
 
     // The volume has grown. The node expands its file system while the pod runs.
     api.edit("persistentvolumes", "", "pv-data", |volume| {
-        volume["spec"]["capacity"] = json!({"storage": "2Gi"})
+        volume["spec"]["capacity"] = json!({"storage": "2Gi"});
     });
     api.edit("persistentvolumeclaims", "ns", "data", |claim| {
         claim["status"]["capacity"] = json!({"storage": "1Gi"});
@@ -292,7 +292,7 @@ async fn volumes_of_a_driver_are_staged_once_and_published_for_each_pod() {
             json!([{"type": "FileSystemResizePending", "status": "True"}]);
     });
     api.edit("pods", "ns", "stays", |pod| {
-        pod["metadata"]["annotations"] = json!({"update": "now"})
+        pod["metadata"]["annotations"] = json!({"update": "now"});
     });
     let grown = |claim: &Value| claim["status"]["capacity"]["storage"] == "2Gi";
     let claim = api.wait("the claim has grown", |api| {

@@ -69,7 +69,7 @@ async fn unauthenticated_connections_do_not_keep_the_api_server_out() {
     let api = Api::new();
     let (server, [administrator, stranger]) = tls();
     let kubelet = site.kubelet_with(&api, |options| {
-        (options.tls, options.kubelet_port) = (Some(server.into()), 0)
+        (options.tls, options.kubelet_port) = (Some(server.into()), 0);
     });
     let port = |api: &Api| {
         api.get("nodes", "", "node")?["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"]

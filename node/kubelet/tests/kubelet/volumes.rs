@@ -283,7 +283,7 @@ async fn no_container_starts_without_its_image_volume() {
     })
     .await;
     api.edit("pods", "ns", "debugged", |pod| {
-        pod["spec"]["ephemeralContainers"] = debug.clone()
+        pod["spec"]["ephemeralContainers"] = debug.clone();
     });
     let is_repeated = |event: &Value| {
         event["involvedObject"]["name"] == "debugged"

@@ -172,7 +172,7 @@ fn mount(pod: &mut Value, name: &str, mut source: Value) {
             .flatten()
             .cloned()
             .chain([entry])
-            .collect()
+            .collect();
     };
     source["name"] = json!(name);
     push(&mut pod["spec"]["volumes"], source);

@@ -234,17 +234,10 @@ fn a_socket_that_connects_again_is_counted_again() {
         sa_family: libc::AF_UNSPEC as u16,
         sa_data: [0; 14],
     };
+    let len = size_of_val(&none) as u32;
     // SAFETY: the address is valid for its size.
-    assert_eq!(
-        unsafe {
-            libc::connect(
-                stream.as_raw_fd(),
-                &raw const none,
-                size_of_val(&none) as u32,
-            )
-        },
-        0
-    );
+    let result = unsafe { libc::connect(stream.as_raw_fd(), &raw const none, len) };
+    assert_eq!(result, 0);
     assert_eq!(counts(&cluster)[0], [0; 3]);
     connect(stream.as_raw_fd(), &SockaddrStorage::from(VIP)).unwrap();
     assert_eq!(
@@ -315,7 +308,7 @@ fn a_backend_that_accepts_nothing_is_reported() {
         .unwrap();
     for (closed, (from, to)) in (1..).zip(clients(&cluster)) {
         serve(&cluster, Algorithm::RoundRobin, [100; 3], |spec| {
-            spec.backends[0].port = closed
+            spec.backends[0].port = closed;
         });
         // A healthy backend has answered each SYN before the next, however long that took.
         for _ in 0..2 {

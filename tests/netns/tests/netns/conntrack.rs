@@ -236,7 +236,7 @@ fn ports_that_were_used_before_reach_a_new_backend() {
         options.timeouts = options
             .timeouts
             .with("udp", Duration::from_secs(1))
-            .unwrap()
+            .unwrap();
     });
     let node = &cluster.nodes[0];
     let answers = || {
@@ -427,7 +427,7 @@ fn two_cpus_leave_the_table_and_its_counters_consistent() {
             .for_each(|packet| drop(packet.run(&kernel)));
     };
     std::thread::scope(|scope| {
-        (0..2).for_each(|_| drop(scope.spawn(|| node.netns.enter(churn).unwrap())))
+        (0..2).for_each(|_| drop(scope.spawn(|| node.netns.enter(churn).unwrap())));
     });
     all_work(&mut idle);
     for netns in [&cluster.outside, &cluster.pod(0, 1).netns] {

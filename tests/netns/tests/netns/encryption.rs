@@ -53,7 +53,7 @@ fn sync(cluster: &Cluster) -> Vec<usize> {
         own.addresses.iter().for_each(|own| {
             cluster
                 .block_on(devices(node).ensure_rule(*own, TUNNEL_PORT, true))
-                .unwrap()
+                .unwrap();
         });
         used.extend(spec.routes.into_values());
     }
@@ -97,7 +97,7 @@ fn nothing_passes_in_the_clear() {
         let send =
             |from, to: SocketAddr, bytes: &[u8]| _ = datagrams_at(from, 0, to).send(bytes).unwrap();
         rises(first, Metric::DropUnencrypted, 1, || {
-            send(&client.netns, (server.addresses[0], POD_PORT).into(), b"x")
+            send(&client.netns, (server.addresses[0], POD_PORT).into(), b"x");
         });
         let vxlan = [
             &[8, 0, 0, 0][..],
@@ -124,11 +124,11 @@ fn nothing_passes_in_the_clear() {
             first
                 .netns
                 .ip(&["route", verb, &to.to_string(), "via", &via.to_string()])
-                .unwrap()
+                .unwrap();
         };
         route("add");
         rises(first, Metric::DropUnencrypted, 1, || {
-            drop(datagrams(&first.netns, 0, to).send(b"x"))
+            drop(datagrams(&first.netns, 0, to).send(b"x"));
         });
         route("del");
     }

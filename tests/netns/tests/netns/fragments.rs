@@ -102,10 +102,10 @@ fn an_icmp_error_passes_only_to_the_sender_of_what_it_quotes() {
     .concat();
     let socket = raw(&answers.netns, to.into(), PROTO_ICMP);
     rises(node, Metric::LocalDelivery, 1, || {
-        assert!(socket.send_to(&error, (from, 0)).is_ok())
+        assert!(socket.send_to(&error, (from, 0)).is_ok());
     });
     rises(node, Metric::DropEgressPolicy, 1, || {
-        assert!(socket.send_to(&error, (skep_netns::OUTSIDE, 0)).is_ok())
+        assert!(socket.send_to(&error, (skep_netns::OUTSIDE, 0)).is_ok());
     });
 }
 

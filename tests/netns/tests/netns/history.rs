@@ -81,7 +81,7 @@ fn each_client_and_port_has_one_entry_without_a_watcher() {
     let to = SocketAddr::new(cluster.pod(0, 1).addresses[0], 9);
     let send = || _ = datagrams_at(&client.netns, 0, to).send(b"x").unwrap();
     rises(&cluster.nodes[0], Metric::DropIngressPolicy, 2, || {
-        (0..2).for_each(|_| send())
+        (0..2).for_each(|_| send());
     });
     assert_eq!(
         kept(&cluster.nodes[0], FlowVerdict::DROPPED),
@@ -114,7 +114,7 @@ fn a_scan_does_not_displace_the_flows_of_others() {
         .unwrap();
     // More than the map holds.
     rises(node, Metric::FlowNotKept, 1, || {
-        (1..30_000).for_each(|port| drop(socket.send_to(b"x", (OUTSIDE, port))))
+        (1..30_000).for_each(|port| drop(socket.send_to(b"x", (OUTSIDE, port))));
     });
     call(&other.netns, OUTSIDE_V6).unwrap();
     let (scanned, others): (Vec<_>, Vec<_>) = kept(node, FlowVerdict::FORWARDED)

@@ -58,7 +58,7 @@ fn callers_inside_and_outside_have_lists_of_their_own() {
     let changes = [
         with(&all, &backends[..1], |_| {}),
         with(&[node_port(PORT), outside], &backends[1..], |spec| {
-            spec.name.external = true
+            spec.name.external = true;
         }),
     ];
     world.datapath().apply_services(&changes).unwrap();
@@ -87,7 +87,7 @@ fn a_client_with_affinity_stays_with_its_backend_and_moves_when_that_goes() {
     let world = World::new(4);
     let affine = |backends: &[Backend]| {
         let change = with(&[cluster_ip(*VIP.ip(), 80)], backends, |spec| {
-            spec.affinity_timeout_s = 60
+            spec.affinity_timeout_s = 60;
         });
         world.datapath().apply_services(&[change]).unwrap();
     };
@@ -117,7 +117,7 @@ fn a_client_with_affinity_stays_with_its_backend_and_moves_when_that_goes() {
 fn affinity_expires() {
     let world = World::new(4);
     let change = with(&[cluster_ip(*VIP.ip(), 80)], &world.backends(), |spec| {
-        spec.affinity_timeout_s = 1
+        spec.affinity_timeout_s = 1;
     });
     world.datapath().apply_services(&[change]).unwrap();
     let current = names(&world, VIP, 5);

@@ -140,7 +140,7 @@ fn a_container_behind_a_bridge_of_the_host_reaches_cluster_ips() {
         netns
             .ip(&line.split(' ').collect::<Vec<_>>())
             .map(drop)
-            .unwrap()
+            .unwrap();
     };
     ip(&node.netns, "link add docker0 up type bridge");
     ip(

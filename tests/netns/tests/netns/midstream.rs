@@ -86,7 +86,7 @@ fn a_forgotten_connection_finds_its_backend_again() {
         ..Setup::default()
     });
     serve(&cluster, None, |spec| {
-        spec.options.algorithm = Algorithm::Maglev
+        spec.options.algorithm = Algorithm::Maglev;
     });
     all_go_on(&cluster, "by the table");
     serve(&cluster, None, |spec| spec.affinity_timeout_s = 600);

@@ -314,7 +314,7 @@ fn a_client_with_affinity_stays_with_its_backend() {
     });
     let everyone = |family| [pods(&cluster, 0)(family), pods(&cluster, 1)(family)].concat();
     serve(&cluster.nodes[0], everyone, |spec| {
-        spec.affinity_timeout_s = 60
+        spec.affinity_timeout_s = 60;
     });
     for family in 0..2 {
         let place = places(&cluster, 0, family)[0];

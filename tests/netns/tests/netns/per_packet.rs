@@ -189,7 +189,7 @@ fn without_a_backend_and_at_other_ports_it_is_refused_at_once() {
         for port in [80, 81] {
             let to = vip(family, port);
             let refused = |error: std::io::Error| {
-                assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{to}")
+                assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{to}");
             };
             let (_, leaked) = moved(&cluster.nodes[0], Metric::MasqueradeForward, || {
                 refused(call_at(&pod.netns, to).unwrap_err());

@@ -140,7 +140,7 @@ fn exactly_the_ports_of_the_range_are_forwarded() {
     };
     for ((node, pod), dsr) in [(PODS[0], false), (PODS[1], false), (PODS[1], true)] {
         serve(&cluster, &[(node, pod)], |spec| {
-            (spec.options.dsr, spec.options.algorithm) = (dsr, Algorithm::Maglev)
+            (spec.options.dsr, spec.options.algorithm) = (dsr, Algorithm::Maglev);
         });
         on_each_path(&cluster, |client, ip| {
             assert_eq!(
@@ -163,11 +163,11 @@ fn exactly_the_ports_of_the_range_are_forwarded() {
     cluster.nodes[0].kill();
     cluster.nodes[0].revive().unwrap();
     serve(&cluster, &PODS[..1], |spec| {
-        spec.options.port_range = Some(PortRange::ALL)
+        spec.options.port_range = Some(PortRange::ALL);
     });
     assert_eq!(entries(), 8);
     on_each_path(&cluster, |client, ip| {
-        assert_eq!(names(client, ip, 20_000), ["0:20000"; 2])
+        assert_eq!(names(client, ip, 20_000), ["0:20000"; 2]);
     });
     serve(&cluster, &PODS[..1], |spec| spec.options.port_range = None);
     assert_eq!(entries(), 0);
@@ -198,7 +198,7 @@ fn flows_keep_their_backend_and_affinity_spans_the_range() {
     });
     for sticky in [(60, Algorithm::Random), (0, Algorithm::SourceHash)] {
         serve(&cluster, &PODS, |spec| {
-            (spec.affinity_timeout_s, spec.options.algorithm) = sticky
+            (spec.affinity_timeout_s, spec.options.algorithm) = sticky;
         });
         on_each_path(&cluster, |client, ip| {
             let nodes = names(client, ip, 80).map(|name| u8::from(name == cluster.pod(1, 0).name));

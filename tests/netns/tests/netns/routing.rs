@@ -45,7 +45,7 @@ fn past_the_stacks(routing: RoutingMode, sent: Metric) {
         let socket = datagrams(&cluster.pod(0, 0).netns, 0, address);
         let rises = |node, metric| {
             moved(node, metric, || {
-                (0..10).for_each(|_| drop(ask(&socket).unwrap()))
+                (0..10).for_each(|_| drop(ask(&socket).unwrap()));
             })
             .1
         };

@@ -186,7 +186,7 @@ fn an_association_keeps_a_backend_that_is_no_longer_listed_and_new_ones_are_refu
             port: 5_001,
             ..client
         }
-        .send(to, INIT, 20)
+        .send(to, INIT, 20);
     });
 }
 

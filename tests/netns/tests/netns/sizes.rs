@@ -44,10 +44,8 @@ fn set_option(socket: &UdpSocket, level: i32, option: i32, value: i32) {
     let at = (&raw const value).cast();
     let len = size_of_val(&value) as libc::socklen_t;
     // SAFETY: the value is an int that lives until the call returns.
-    assert_eq!(
-        unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, at, len) },
-        0
-    );
+    let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, at, len) };
+    assert_eq!(result, 0);
 }
 
 pub(crate) fn is_echoed(socket: &UdpSocket, len: usize) -> bool {
@@ -201,7 +199,7 @@ fn client_behind_a_narrow_path(cluster: &Cluster) -> Netns {
         cluster.nodes.iter().for_each(|node| {
             node.netns
                 .ip(&["route", "add", client, "via", via])
-                .unwrap()
+                .unwrap();
         });
     }
     write_sysctl(router, "net/ipv4/ip_forward", "1").unwrap();

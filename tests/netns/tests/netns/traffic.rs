@@ -90,7 +90,7 @@ fn each_byte_is_counted_once() {
         cluster.nodes.iter().for_each(|node| {
             node.datapath()
                 .set_custom_routing(has_custom_routing)
-                .unwrap()
+                .unwrap();
         });
         let node = &cluster.nodes[0];
         let mut meters = Meters::new(&cluster);

@@ -120,7 +120,7 @@ fn xdp_forwards_nothing_to_the_tunnel_port() {
         SocketAddr::new(node.spec.addresses[0], PORT),
     );
     rises(node, Metric::DropTunnelPort, 10, || {
-        (0..10).for_each(|_| drop(socket.send(b"who")))
+        (0..10).for_each(|_| drop(socket.send(b"who")));
     });
 }
 
@@ -145,7 +145,7 @@ fn a_datagram_goes_to_a_backend_that_its_service_still_has() {
         serve(&cluster, pod(&cluster, 1, 0));
         let socket = datagrams_at(&cluster.outside, 0, SocketAddr::new(own, PORT));
         let (_, sent_on) = moved(&cluster.nodes[0], Metric::XdpForward, || {
-            (0..10).for_each(|_| drop(ask(&socket).unwrap()))
+            (0..10).for_each(|_| drop(ask(&socket).unwrap()));
         });
         assert!(sent_on > 0);
         serve(&cluster, pod(&cluster, 1, 1));
@@ -166,7 +166,7 @@ fn xdp_forwards_no_packet_that_exceeds_the_mtu_of_its_route() {
         SocketAddr::new(node.spec.addresses[1], PORT),
     );
     let ((), forwarded) = moved(node, Metric::XdpForward, || {
-        (0..10).for_each(|_| assert!(is_echoed(&socket, 1_352)))
+        (0..10).for_each(|_| assert!(is_echoed(&socket, 1_352)));
     });
     assert!(
         forwarded > 10,

@@ -97,7 +97,7 @@ fn normalize(field: &str, value: &mut Value) {
             *text = "CHOSEN".to_owned();
         }
         Value::String(text) if text.parse().is_ok_and(is_recent) => {
-            *text = format!("NOW in {} bytes", text.len())
+            *text = format!("NOW in {} bytes", text.len());
         }
         Value::String(text) => *text = CHOSEN.replace_all(text, "CHOSEN").into_owned(),
         Value::Number(port)

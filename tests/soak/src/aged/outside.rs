@@ -26,7 +26,7 @@ impl Outside {
         thread::spawn(move || {
             web.incoming()
                 .flatten()
-                .for_each(|stream| drop(thread::spawn(|| serve_http(stream))))
+                .for_each(|stream| drop(thread::spawn(|| serve_http(stream))));
         });
         let dns = netns.enter(|| UdpSocket::bind((OUTSIDE, 53)))??;
         let queries = Arc::<AtomicU32>::default();

@@ -392,7 +392,7 @@ fn validate_mutation(errors: &mut Errors, path: &Path<'_>, mutation: &Mutation) 
         let at = path.child(field);
         match (kind == mutation.patch_type, expression) {
             (true, None) => {
-                errors.required(&at, &format!("must be specified when patchType is {kind}"))
+                errors.required(&at, &format!("must be specified when patchType is {kind}"));
             }
             (true, Some(text)) => {
                 validate_expression(

@@ -245,7 +245,7 @@ pub(super) fn validate_param_ref(errors: &mut Errors, path: &Path<'_>, reference
     match &reference.selector {
         Some(selector) => validate_label_selector(errors, &path.child("selector"), selector),
         None if name.is_empty() => {
-            errors.required(path, "one of name or selector must be specified")
+            errors.required(path, "one of name or selector must be specified");
         }
         None => {}
     }

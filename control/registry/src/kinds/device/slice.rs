@@ -238,7 +238,7 @@ impl Nodes<'_> {
         let at = path.child("nodeName");
         match self.name {
             Some("") => {
-                errors.invalid(&at, "", "must be either unset or set to a non-empty string")
+                errors.invalid(&at, "", "must be either unset or set to a non-empty string");
             }
             Some(name) => errors.invalid_each(&at, name, names::dns1123_subdomain(name)),
             None => {}

@@ -278,7 +278,7 @@ fn validate_rules(errors: &mut Errors, path: &Path<'_>, rules: &HPAScalingRules)
     let at = path.child("stabilizationWindowSeconds");
     match rules.stabilization_window_seconds {
         Some(seconds) if seconds < 0 => {
-            errors.invalid(&at, seconds, "must be greater than or equal to zero")
+            errors.invalid(&at, seconds, "must be greater than or equal to zero");
         }
         Some(seconds) if seconds > STABILIZATION_SECONDS_MAX => {
             errors.invalid(

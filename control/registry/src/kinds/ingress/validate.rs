@@ -119,7 +119,7 @@ fn validate_path(errors: &mut Errors, path: &Path<'_>, one: &HTTPIngressPath) {
 fn validate_backend(errors: &mut Errors, path: &Path<'_>, backend: &IngressBackend) {
     match (&backend.service, &backend.resource) {
         (Some(_), Some(_)) => {
-            errors.invalid(path, "", "cannot set both resource and service backends")
+            errors.invalid(path, "", "cannot set both resource and service backends");
         }
         (None, None) => errors.invalid(path, "", "resource or service backend is required"),
         (None, Some(resource)) => validate_reference(errors, &path.child("resource"), resource),

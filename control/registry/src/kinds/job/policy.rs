@@ -111,7 +111,7 @@ fn validate_rule(
                 "valid values: [\"False\" \"True\" \"Unknown\"]",
             ),
             other => {
-                errors.not_supported(&at.child("status"), other, &["False", "True", "Unknown"])
+                errors.not_supported(&at.child("status"), other, &["False", "True", "Unknown"]);
             }
         }
     }
@@ -187,7 +187,11 @@ fn validate_success(
                 match Indexes::parse(text, completions) {
                     Ok(indexes) => total = Some(indexes.len()),
                     Err(why) => {
-                        errors.invalid(&at, text, &format!("error parsing succeededIndexes: {why}"))
+                        errors.invalid(
+                            &at,
+                            text,
+                            &format!("error parsing succeededIndexes: {why}"),
+                        );
                     }
                 }
             }

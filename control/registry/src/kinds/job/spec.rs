@@ -323,7 +323,7 @@ fn with_needs_of(template: &PodTemplateSpec, was: &PodTemplateSpec) -> PodTempla
         None => {
             spec.affinity = old
                 .affinity
-                .filter(|a| a.pod_affinity.is_none() && a.pod_anti_affinity.is_none())
+                .filter(|a| a.pod_affinity.is_none() && a.pod_anti_affinity.is_none());
         }
     }
     if spec.affinity == Some(Default::default())

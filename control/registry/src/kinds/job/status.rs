@@ -160,7 +160,7 @@ fn validate_indexes(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec, status
             &completed_at,
             completed,
             &format!("error parsing completedIndexes: {why}"),
-        )
+        );
     });
     let Some(text) = failed else { return };
     match Indexes::parse(text, completions) {

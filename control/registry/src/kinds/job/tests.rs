@@ -216,7 +216,7 @@ fn a_status_keeps_what_clients_rely_on() {
             v["spec"]
                 .as_object_mut()
                 .unwrap()
-                .extend(spec.as_object().unwrap().clone())
+                .extend(spec.as_object().unwrap().clone());
         });
         job.status = crate::decode::decode(status).unwrap().0;
         job

@@ -179,7 +179,7 @@ fn validate_resize(
             {
                 match field {
                     "containers" => {
-                        errors.forbidden(path, "only cpu and memory resources are mutable")
+                        errors.forbidden(path, "only cpu and memory resources are mutable");
                     }
                     _ => errors.forbidden(
                         &at,

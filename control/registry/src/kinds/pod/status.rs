@@ -215,7 +215,7 @@ mod tests {
                 errors,
                 &pod(status),
                 &pod(json!({"qosClass": "BestEffort"})),
-            )
+            );
         });
         errors.into_iter().map(|error| error.field).collect()
     }

@@ -165,7 +165,7 @@ fn patch_allocated_ports(new: &mut ServiceSpec, old: &ServiceSpec) {
             new.health_check_node_port = old.health_check_node_port;
         }
         (false, true) if new.health_check_node_port == old.health_check_node_port => {
-            new.health_check_node_port = None
+            new.health_check_node_port = None;
         }
         _ => {}
     }

@@ -327,11 +327,11 @@ pub(super) fn status(errors: &mut Errors, service: &Service) {
             }
             match ingress.ip_mode.as_deref() {
                 None => {
-                    errors.required(&path.child("ipMode"), "must be specified when `ip` is set")
+                    errors.required(&path.child("ipMode"), "must be specified when `ip` is set");
                 }
                 Some("VIP" | "Proxy") => {}
                 Some(other) => {
-                    errors.not_supported(&path.child("ipMode"), other, &["Proxy", "VIP"])
+                    errors.not_supported(&path.child("ipMode"), other, &["Proxy", "VIP"]);
                 }
             }
         }

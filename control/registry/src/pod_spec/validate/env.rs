@@ -163,7 +163,7 @@ pub(super) fn validate_file_volumes(errors: &mut Errors, path: &Path<'_>, spec: 
                 match volumes.get(name) {
                     None => errors.not_found(&path, name),
                     Some(false) => {
-                        errors.invalid(&path, name, "referenced volume must be of type emptyDir")
+                        errors.invalid(&path, name, "referenced volume must be of type emptyDir");
                     }
                     Some(true) => {}
                 }

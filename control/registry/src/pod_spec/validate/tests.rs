@@ -28,7 +28,7 @@ fn spec(overlay: Value) -> Vec<String> {
     text(|spec| {
         spec.as_object_mut()
             .unwrap()
-            .extend(overlay.as_object().unwrap().clone())
+            .extend(overlay.as_object().unwrap().clone());
     })
 }
 

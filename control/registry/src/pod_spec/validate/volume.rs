@@ -185,7 +185,7 @@ fn validate_files(errors: &mut Errors, path: &Path<'_>, files: &[DownwardAPIVolu
         validate_file_path(errors, &path.child("path"), &file.path);
         match (&file.field_ref, &file.resource_field_ref) {
             (Some(field), None) => {
-                validate_field_ref(errors, &path.child("fieldRef"), field, &DOWNWARD_FIELDS)
+                validate_field_ref(errors, &path.child("fieldRef"), field, &DOWNWARD_FIELDS);
             }
             (None, Some(resource)) => {
                 let path = path.child("resourceFieldRef");
@@ -203,7 +203,7 @@ fn validate_files(errors: &mut Errors, path: &Path<'_>, files: &[DownwardAPIVolu
                 );
             }
             (None, None) => {
-                errors.required(&path, "one of fieldRef and resourceFieldRef is required")
+                errors.required(&path, "one of fieldRef and resourceFieldRef is required");
             }
         }
         validate_mode(errors, &path.child("mode"), file.mode);

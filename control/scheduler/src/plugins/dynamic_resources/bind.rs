@@ -117,7 +117,7 @@ pub(super) async fn reserve(
                 return Ok(());
             }
             Err(kube::Error::Api(status)) if status.code == 409 => {
-                read(ledger, attempt.client, claim).await?
+                read(ledger, attempt.client, claim).await?;
             }
             Err(error) => return Err(failure("add reservation to", claim, error)),
         }

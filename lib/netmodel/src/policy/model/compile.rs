@@ -105,7 +105,7 @@ impl PolicyModel {
             for rule in pairs.filter(|[old, new]| old != new).flatten().flatten() {
                 for peer in rule.peers.iter().chain(&rule.named_peers) {
                     self.each_peer(std::slice::from_ref(peer), Filter::default(), |peer| {
-                        peers.extend([peer])
+                        peers.extend([peer]);
                     });
                     if peers.len() > SINGLE_PEERS {
                         return peers.into_iter().take(SINGLE_PEERS + 1).collect();
@@ -258,7 +258,7 @@ impl PolicyModel {
                         });
                     }
                     self.each_named(rule, direction, subject, filter, |peer, ports| {
-                        add(peer, ports, own)
+                        add(peer, ports, own);
                     });
                     self.each_refused(rule, filter, |peer| {
                         add(
@@ -268,7 +268,7 @@ impl PolicyModel {
                                 action: Action::Deny,
                                 ..own
                             },
-                        )
+                        );
                     });
                 }
             }

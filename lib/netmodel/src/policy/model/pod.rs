@@ -89,7 +89,7 @@ impl PolicyModel {
             match text.parse() {
                 Ok(address) => addresses.push(address),
                 Err(_) => {
-                    problems.push(Problem::new("Pod", name, "status.podIPs".to_owned(), text))
+                    problems.push(Problem::new("Pod", name, "status.podIPs".to_owned(), text));
                 }
             }
         }

@@ -22,7 +22,7 @@ pub(super) fn start(test: &TestFleet, node: &str) -> Result<String> {
         listener
             .incoming()
             .flatten()
-            .for_each(|stream| drop(respond(&stream)))
+            .for_each(|stream| drop(respond(&stream)));
     });
     let dir = test
         .fleet

@@ -88,7 +88,7 @@ pub(super) fn history(seed: u64) -> History {
         match words(&template) {
             _ if random.random_bool(0.5) => {}
             ["idle" | "restart" | "replace"] => {
-                steps.extend(flows.iter().map(|flow| format!("push {flow}")))
+                steps.extend(flows.iter().map(|flow| format!("push {flow}")));
             }
             ["ip"] => {
                 flows.push(choose(

@@ -79,7 +79,7 @@ impl<'a> Site<'a> {
         let has_short_timeouts = timeouts == "short";
         let (timeout, tune): (_, fn(&mut Options)) = if has_short_timeouts {
             (SHORT_TIMEOUT, |options| {
-                set_timeouts(options, SHORT_TIMEOUT)
+                set_timeouts(options, SHORT_TIMEOUT);
             })
         } else {
             (LONG_TIMEOUT, |options| set_timeouts(options, LONG_TIMEOUT))

@@ -132,7 +132,7 @@ impl Stage {
         rises(self.node(), reason, 1, || drop(socket.send(b"who")));
         let connect = || TcpStream::connect_timeout(&to, Duration::from_millis(50));
         rises(self.node(), reason, 1, || {
-            drop(from.enter(connect).unwrap().unwrap_err())
+            drop(from.enter(connect).unwrap().unwrap_err());
         });
     }
 }
@@ -283,11 +283,11 @@ fn a_flow_that_xdp_forwards_is_denied_too() {
         (stage.node().spec.addresses[0], 30_000).into(),
     );
     rises(stage.node(), Metric::XdpForward, 1, || {
-        (0..10).for_each(|_| drop(ask(&socket).unwrap()))
+        (0..10).for_each(|_| drop(ask(&socket).unwrap()));
     });
     stage.set("ingress", &outside(), OPEN, &json!({}));
     rises(stage.node(), INGRESS, 10, || {
-        (0..10).for_each(|_| drop(socket.send(b"who")))
+        (0..10).for_each(|_| drop(socket.send(b"who")));
     });
 }
 
@@ -310,7 +310,7 @@ fn open_connections_are_evaluated_by_their_opener_also_after_a_restart() {
         &json!({"network.skep.io/audit": "true"}),
     );
     rises(stage.node(), Metric::PolicyAudited, 1, || {
-        there_and_back(&mut closed, 10)
+        there_and_back(&mut closed, 10);
     });
     stage.set("ingress", &outside(), OPEN, &json!({}));
     stage.node().kill();

@@ -137,7 +137,7 @@ fn an_admin_deny_does_not_depend_on_the_sockets_of_a_pod() {
         .for_each(|stream| there_and_back(stream, 100));
     for mut stream in idle.iter().chain(&picked_up) {
         rises(node, Metric::DropEgressPolicy, 1, || {
-            stream.write_all(b"ping").unwrap()
+            stream.write_all(b"ping").unwrap();
         });
         stream.set_nonblocking(true).unwrap();
     }
@@ -170,6 +170,6 @@ fn a_syn_to_a_node_port_is_translated_also_against_the_direction_of_an_entry() {
     node.datapath().apply_services(&[change]).unwrap();
     let send = || Crafted::from_pod(pod, POD_PORT, peer, "S").run(&node.datapath().inspect());
     rises(node, Metric::ServiceForward, 1, || {
-        drop(node.netns.enter(send).unwrap())
+        drop(node.netns.enter(send).unwrap());
     });
 }

@@ -180,7 +180,7 @@ impl World {
             match key.as_str() {
                 "finalizers" => current.metadata.finalizers = from_value(value.clone()).unwrap(),
                 "ownerReferences" => {
-                    current.metadata.owner_references = from_value(value.clone()).unwrap()
+                    current.metadata.owner_references = from_value(value.clone()).unwrap();
                 }
                 _ => {}
             }
@@ -233,9 +233,9 @@ impl World {
             // The controller never saw the deletion.
             self.ended.1 -= i32::from(self.evicted.remove(&uid));
             if succeeds {
-                self.ended.0 += 1
+                self.ended.0 += 1;
             } else {
-                self.ended.1 += 1
+                self.ended.1 += 1;
             }
         }
         let status = json!({

@@ -203,7 +203,7 @@ fn validate_request(errors: &mut Errors, path: &Path<'_>, request: &DeviceReques
             &format!("{ONE_OF}, but multiple fields are set"),
         ),
         (Some(request), None) => {
-            validate_wanted(errors, &path.child("exactly"), &as_alternative(request))
+            validate_wanted(errors, &path.child("exactly"), &as_alternative(request));
         }
         (None, Some(_)) => {
             let path = path.child("firstAvailable");

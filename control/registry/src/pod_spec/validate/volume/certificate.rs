@@ -73,7 +73,7 @@ fn validate_trust_bundle(
 ) {
     match (source.name.as_deref(), source.signer_name.as_deref()) {
         (Some(_), Some(_)) => {
-            errors.inconsistent(path, "only one of name and signerName may be used")
+            errors.inconsistent(path, "only one of name and signerName may be used");
         }
         (None, None) => errors.required(path, "either name or signerName must be specified"),
         (Some(""), None) => errors.required(&path.child("name"), "must be a valid object name"),
@@ -173,7 +173,7 @@ mod tests {
         let errors = |sources: &Value| {
             let sources: Vec<VolumeProjection> = from_value(sources.clone()).unwrap();
             texts(&Errors::of(|errors| {
-                validate(errors, &Path::root("p"), &sources)
+                validate(errors, &Path::root("p"), &sources);
             }))
         };
         let with = |kind: &str, mut source: Value, more: Value| {
