@@ -41,7 +41,7 @@ pub use rewrite::{
 pub use sctp::crc32c_multiply;
 pub use service::{
     Action, BackendTables, Call, Caller, Client, Decision, Deferral, FrontendTables, History,
-    Query, Socket, Tables, Target, choose, decide, decide_call, deferral, find, is_any_node,
+    Query, Socket, Tables, Target, Trie, choose, decide, decide_call, deferral, find, is_any_node,
     is_deterministic, is_in_place, is_same, is_service_address, keep, less_loaded, lookup, place,
     recall_affinity, select, store_affinity, usable,
 };

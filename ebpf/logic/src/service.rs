@@ -27,7 +27,7 @@ pub use self::backend::{
     BackendTables, choose, is_deterministic, is_in_place, is_same, keep, less_loaded, place,
     select, usable,
 };
-pub use self::frontend::{FrontendTables, find, is_any_node, is_service_address, lookup};
+pub use self::frontend::{FrontendTables, Trie, find, is_any_node, is_service_address, lookup};
 pub use self::socket::{Action, Call, Deferral, Socket, decide_call, deferral};
 
 /// The kind of client, which selects the traffic policy and the addresses that serve node ports.

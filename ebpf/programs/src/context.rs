@@ -77,6 +77,8 @@ pub struct Context {
     pub route: Route,
     /// The decision for a Service.
     pub query: Query,
+    /// The lookup of a frontend that the packet is not translated for.
+    pub other_query: Query,
     /// The row of a connection that is being added.
     pub new: CtRow,
     /// The policy generation that the packet's verdict is from.

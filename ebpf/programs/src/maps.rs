@@ -1,7 +1,7 @@
 //! The maps of `skep-abi`, which are pinned and outlive the programs, and safe access to them.
 
 use aya_ebpf::btf_maps::{
-    Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf, SkStorage,
+    Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf, SkStorage, lpm_trie,
 };
 use aya_ebpf::macros::btf_map;
 use skep_abi::{Config, Map, Metric, Sealed, TrieKey};
@@ -29,6 +29,15 @@ macro_rules! define {
     // aya adds the prefix length to the key.
     ($name:ident, LpmTrie, $writer:ident) => {
         define!($name: LpmTrie<TrieData<skep_abi::$name>>);
+
+        impl TrieMap for skep_abi::$name {
+            #[inline(always)]
+            fn longest_prefix(key: &Self::Key) -> Option<&'static Self::Stored> {
+                // SAFETY: a `TrieKey` has the layout of aya's key, which is packed.
+                let key = unsafe { &*(&raw const *key).cast::<lpm_trie::Key<TrieData<Self>>>() };
+                $name.get(key)
+            }
+        }
     };
     // The types of arrays and ring buffers have no parameter for a key.
     ($name:ident, $kind:ident, $writer:ident) => {
@@ -43,6 +52,12 @@ macro_rules! define {
             { skep_abi::$name::SPEC.flags as usize },
         > = $type::new();
     };
+}
+
+/// The declaration of an LPM trie.
+pub trait TrieMap: Map {
+    /// The value of the longest prefix that contains the key.
+    fn longest_prefix(key: &Self::Key) -> Option<&'static Self::Stored>;
 }
 
 type Key<M> = <M as Map>::Key;

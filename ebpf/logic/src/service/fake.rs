@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::vec::Vec;
 
 use skep_abi::{
-    Affinity, AffinityKey, Backend, BackendKey, Be16, Config, Ip, Ip4, MaglevRow, PROTO_TCP,
-    PROTO_UDP, RangeTarget, RemoteFlags, SCOPE_EXTERNAL, Svc, SvcKey, Tuple,
+    Affinity, AffinityKey, Backend, BackendKey, Be16, Config, Ip, Ip4, MaglevRow, PORT_RANGES,
+    PROTO_TCP, PROTO_UDP, PortPrefix, RangeTarget, RemoteFlags, SCOPE_EXTERNAL, SOURCES,
+    SourcePrefix, Svc, SvcKey, Tuple,
 };
 
 use super::{
-    BackendTables, Caller, Client, Decision, FrontendTables, History, Query, Tables, Target,
+    BackendTables, Caller, Client, Decision, FrontendTables, History, Query, Tables, Target, Trie,
     decide, is_same,
 };
 
@@ -123,6 +124,18 @@ impl Tables for Node {
     }
 }
 
+impl Trie<PORT_RANGES> for Node {
+    fn longest_prefix(&self, _: PORT_RANGES, _: &PortPrefix) -> Option<RangeTarget> {
+        self.range
+    }
+}
+
+impl Trie<SOURCES> for Node {
+    fn longest_prefix(&self, _: SOURCES, prefix: &SourcePrefix) -> Option<u32> {
+        (self.allowed_source == Some(prefix.key.addr)).then_some(0)
+    }
+}
+
 impl FrontendTables for Node {
     fn config(&self) -> Option<&Config> {
         Some(&self.config)
@@ -135,14 +148,6 @@ impl FrontendTables for Node {
 
     fn has_frontend(&self, key: &SvcKey) -> bool {
         self.frontends.borrow().contains_key(key)
-    }
-
-    fn port_range(&self, _: &SvcKey) -> Option<RangeTarget> {
-        self.range
-    }
-
-    fn allows_source(&self, _: u32, client: &Ip) -> bool {
-        self.allowed_source == Some(*client)
     }
 
     fn is_node(&self, addr: &Ip) -> bool {

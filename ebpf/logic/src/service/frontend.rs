@@ -1,25 +1,27 @@
 //! Frontend lookup: cluster IPs, node ports, port ranges, traffic policies and source ranges.
 
 use skep_abi::{
-    Config, Ip, RangeTarget, RemoteFlags, SCOPE_EXTERNAL, SCOPE_INTERNAL, Svc, SvcFlags, SvcKey,
-    Tuple,
+    Config, Ip, Map, PORT_RANGES, PortPrefix, RemoteFlags, SCOPE_EXTERNAL, SCOPE_INTERNAL, SOURCES,
+    Source, SourcePrefix, Svc, SvcFlags, SvcKey, Tuple,
 };
 
 use super::{Client, Decision, Query};
 use crate::copy;
 
+/// Read access to an LPM trie. The programs and `explain` have it for every declared one.
+pub trait Trie<M: Map> {
+    /// The value of the longest prefix that contains the key.
+    fn longest_prefix(&self, map: M, key: &M::Key) -> Option<M::Value>;
+}
+
 /// The tables that frontend lookup reads.
-pub trait FrontendTables: Sized {
+pub trait FrontendTables: Trie<PORT_RANGES> + Trie<SOURCES> + Sized {
     /// The node's settings.
     fn config(&self) -> Option<&Config>;
     /// Copies a frontend. Returns `false` if there is none; `into` may then hold anything.
     fn frontend(&self, key: &SvcKey, into: &mut Svc) -> bool;
     /// Whether a frontend exists.
     fn has_frontend(&self, key: &SvcKey) -> bool;
-    /// The port range that contains a destination.
-    fn port_range(&self, key: &SvcKey) -> Option<RangeTarget>;
-    /// Whether a client is in the source ranges of a Service.
-    fn allows_source(&self, service: u32, client: &Ip) -> bool;
     /// Whether an address is the node's own, on an interface that serves node ports.
     fn is_node(&self, addr: &Ip) -> bool;
     /// Whether the host stack delivers to an address.
@@ -59,8 +61,7 @@ pub fn lookup<T: FrontendTables>(tables: &T, flow: &Tuple, query: &mut Query) ->
     if !flags.intersects(SvcFlags::NODE_PORT | SvcFlags::EXTERNAL) {
         return Decision::NotExposed;
     }
-    if flags.contains(SvcFlags::SOURCES) && !tables.allows_source(query.frontend.service, &flow.src)
-    {
+    if flags.contains(SvcFlags::SOURCES) && !allows_source(tables, &query.frontend, &flow.src) {
         return Decision::SourceDenied;
     }
     Decision::Serve
@@ -110,6 +111,19 @@ pub fn is_any_node<T: FrontendTables>(tables: &T, addr: &Ip) -> bool {
     tables.is_host_local(addr) || tables.remote_flags(addr).contains(RemoteFlags::NODE)
 }
 
+/// Whether a client is in the source ranges of a frontend's Service.
+#[inline(always)]
+fn allows_source<T: FrontendTables>(tables: &T, frontend: &Svc, client: &Ip) -> bool {
+    let prefix = SourcePrefix {
+        bits: Source::BITS,
+        key: Source {
+            service: frontend.service,
+            addr: *client,
+        },
+    };
+    tables.longest_prefix(SOURCES, &prefix).is_some()
+}
+
 /// Whether a destination is a node port that this node translates for the client.
 #[inline(always)]
 fn is_node_port<T: FrontendTables>(tables: &T, client: Client, key: &SvcKey) -> bool {
@@ -130,7 +144,7 @@ fn is_node_port<T: FrontendTables>(tables: &T, client: Client, key: &SvcKey) -> 
 
 #[inline(always)]
 fn find_in_range<T: FrontendTables>(tables: &T, key: &mut SvcKey, frontend: &mut Svc) -> bool {
-    let Some(target) = tables.port_range(key) else {
+    let Some(target) = tables.longest_prefix(PORT_RANGES, &PortPrefix::of(key)) else {
         return false;
     };
     // At a node's address, a range would take the ports of the host's servers, and the replies to

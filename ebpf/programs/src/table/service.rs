@@ -1,26 +1,23 @@
 //! The Service tables, for the decision in `skep-logic`. Its steps become global functions here,
 //! which socket, tc and XDP programs share.
 
-use aya_ebpf::btf_maps::lpm_trie::Key;
 use aya_ebpf::cty::c_void;
 use aya_ebpf::helpers::bpf_loop;
 use skep_abi::{
-    Affinity, AffinityKey, Backend, BackendKey, Be16, Config, Ip, MaglevRow, PortPrefix,
-    RangeTarget, RemoteFlags, SCOPE_EXTERNAL, Source, Svc, SvcKey, Tuple,
+    Affinity, AffinityKey, Backend, BackendKey, Be16, Config, Ip, MaglevRow, RemoteFlags,
+    SCOPE_EXTERNAL, Svc, SvcKey, Tuple,
 };
 use skep_global::global;
 use skep_logic::{
-    BackendTables, Client, Decision, FrontendTables, Query, Tables, choose, is_deterministic,
-    is_same, keep, less_loaded, lookup, place, recall_affinity, select, store_affinity,
+    BackendTables, Client, Decision, FrontendTables, Query, Tables, Trie, choose, copy, find,
+    is_deterministic, is_same, keep, less_loaded, lookup, place, recall_affinity, select,
+    store_affinity,
 };
 
 use crate::kernel::{now_ns, random};
-use crate::maps::{
-    AFFINITY, BACKENDS, CONNECTIONS, MAGLEV, PORT_RANGES, SOURCES, SVC, SealedMap as _, config,
-};
+use crate::maps::{AFFINITY, BACKENDS, CONNECTIONS, MAGLEV, SVC, SealedMap as _, TrieMap, config};
 use crate::table::address::{is_host_local, is_node, remote_flags};
 use crate::table::backend::{next_round_robin, note_use};
-use skep_logic::find;
 
 /// The node's Service tables.
 pub struct Services;
@@ -42,6 +39,13 @@ impl Tables for Services {
     }
 }
 
+impl<V: Copy + 'static, M: TrieMap<Value = V, Stored = V>> Trie<M> for Services {
+    #[inline(always)]
+    fn longest_prefix(&self, _: M, key: &M::Key) -> Option<V> {
+        M::longest_prefix(key).copied()
+    }
+}
+
 impl FrontendTables for Services {
     #[inline(always)]
     fn config(&self) -> Option<&Config> {
@@ -56,21 +60,6 @@ impl FrontendTables for Services {
     #[inline(always)]
     fn has_frontend(&self, key: &SvcKey) -> bool {
         SVC.contains(*key)
-    }
-
-    #[inline(always)]
-    fn port_range(&self, key: &SvcKey) -> Option<RangeTarget> {
-        let word = read_port_range(key);
-        (word != 0).then_some(RangeTarget {
-            service: (word >> 16) as u32,
-            port: Be16::from_ne(word as u32),
-            pad: [0; 2],
-        })
-    }
-
-    #[inline(always)]
-    fn allows_source(&self, service: u32, client: &Ip) -> bool {
-        is_in_source_ranges(service, client)
     }
 
     #[inline(always)]
@@ -180,13 +169,19 @@ impl BackendTables for Services {
     }
 }
 
-/// Whether a tuple's destination is a frontend for other hosts.
-#[inline(always)]
-pub fn is_frontend(tuple: &Tuple) -> bool {
-    service_at(&tuple.dst, tuple.dst_port, tuple.proto, Client::External).is_some()
+/// Whether a tuple's destination is a frontend for other hosts. `scratch` saves stack.
+#[global]
+pub fn is_frontend(tuple: &Tuple, scratch: &mut Query) -> bool {
+    let Query { key, frontend, .. } = scratch;
+    copy(&mut key.addr, &tuple.dst);
+    key.port = tuple.dst_port;
+    key.proto = tuple.proto;
+    key.scope = SCOPE_EXTERNAL;
+    find(&Services, Client::External, key, frontend)
 }
 
-/// The Service that has a frontend at a destination, whether or not the client may use it.
+/// The Service that has a frontend at a destination, whether or not the client may use it. For
+/// programs without a context.
 #[inline(always)]
 pub fn service_at(addr: &Ip, port: Be16, proto: u8, client: Client) -> Option<u32> {
     u32::try_from(find_service(addr, port.to_ne(), proto.into(), client)).ok()
@@ -212,23 +207,6 @@ fn find_service(addr: &Ip, port: u32, proto: u32, client: Client) -> i64 {
 #[global]
 fn read_frontend(key: &SvcKey, into: &mut Svc) -> bool {
     SVC.read(*key, into)
-}
-
-/// The service above the port, in one word, which takes none of the caller's stack; 0 is none.
-#[global]
-fn read_port_range(key: &SvcKey) -> i64 {
-    let target = PORT_RANGES.get(&Key::new(PortPrefix::BITS, PortPrefix::of(key).key));
-    target.map_or(0, |target| {
-        i64::from(target.service) << 16 | i64::from(target.port.to_ne())
-    })
-}
-
-#[global]
-fn is_in_source_ranges(service: u32, client: &Ip) -> bool {
-    let addr = *client;
-    SOURCES
-        .get(&Key::new(Source::BITS, Source { service, addr }))
-        .is_some()
 }
 
 #[global]

@@ -2,10 +2,8 @@
 
 use std::net::SocketAddr;
 
-use skep_abi::{
-    BACKENDS, Be16, NAME_SERVICE, PORT_RANGES, SCOPE_EXTERNAL, SVC, Svc, SvcFlags, SvcKey,
-};
-use skep_logic::{Client, FrontendTables as _, find, is_any_node};
+use skep_abi::{BACKENDS, Be16, NAME_SERVICE, SCOPE_EXTERNAL, SVC, Svc, SvcFlags, SvcKey};
+use skep_logic::{Client, find, is_any_node};
 use skep_netmodel::{BackendState, BackendTier};
 use skep_tables::{MapEntry, decode_row};
 
@@ -68,23 +66,22 @@ impl Explainer<'_> {
     /// A step for a destination that only a port range has.
     pub(super) fn port_range(&self, to: SocketAddr, proto: u8) -> Option<Step> {
         let tables = self.service_tables();
-        let asked = service_key(to, proto);
-        let target = tables
-            .port_range(&asked)
-            .filter(|_| !tables.has_frontend(&asked))?;
-        let decision = if is_any_node(&tables, &asked.addr) {
-            "a Service's port range does not apply at the address of a node".to_owned()
-        } else {
+        let mut key = service_key(to, proto);
+        let is_found = find(&tables, Client::Local, &mut key, &mut Svc::default());
+        let range = tables.last_prefix()?;
+
+        let decision = if is_found {
             format!(
                 "port {} is in the range of port {}: it has the same backends, and keeps its number",
-                asked.port, target.port
+                to.port(),
+                key.port
             )
+        } else if is_any_node(&tables, &key.addr) {
+            "a Service's port range does not apply at the address of a node".to_owned()
+        } else {
+            return None;
         };
-        Some(step(
-            "port range",
-            &decision,
-            vec![entry(PORT_RANGES.name, &asked, &target)],
-        ))
+        Some(step("port range", &decision, vec![range]))
     }
 
     pub(super) fn wait_step(&self, at: &str, frontend: &Svc, entry: MapEntry) -> Step {

@@ -3,11 +3,11 @@
 use std::cell::Cell;
 
 use skep_abi::{
-    AFFINITY, Affinity, AffinityKey, Backend, BackendKey, Config, Ip, MaglevRow, NODE_ADDRS,
-    NODE_OWN, PORT_RANGES, PortPrefix, RangeTarget, RemoteFlags, SOURCES, SVC, Source,
-    SourcePrefix, Svc, SvcKey, Tuple,
+    AFFINITY, Affinity, AffinityKey, Backend, BackendKey, Config, Ip, MaglevRow, Map, NODE_ADDRS,
+    NODE_OWN, RemoteFlags, SVC, Svc, SvcKey, Tuple,
 };
-use skep_logic::{BackendTables, FrontendTables, Query, Tables, is_hashed, is_same, place};
+use skep_logic::{BackendTables, FrontendTables, Query, Tables, Trie, is_hashed, is_same, place};
+use skep_tables::{MapEntry, Show};
 
 use crate::kernel::clock::now_ns;
 use crate::kernel::mapped::MappedRows;
@@ -26,6 +26,7 @@ pub(super) struct KernelTables<'a> {
     random: Cell<u32>,
     /// The index of the backend that this number selects.
     index: Cell<u32>,
+    last_prefix: Cell<Option<MapEntry>>,
 }
 
 impl<'a> KernelTables<'a> {
@@ -42,7 +43,13 @@ impl<'a> KernelTables<'a> {
             config,
             random: Cell::new(0),
             index: Cell::new(0),
+            last_prefix: Cell::new(None),
         }
+    }
+
+    /// The last entry of a trie that a lookup has matched.
+    pub(super) fn last_prefix(&self) -> Option<MapEntry> {
+        self.last_prefix.take()
     }
 
     /// Makes free choices among `count` backends take the one at `index`.
@@ -58,6 +65,15 @@ impl Tables for KernelTables<'_> {
     fn note_use(&self, _service: u32) {}
 }
 
+impl<M: Map<Key: Default + Show, Value: Default + Show>> Trie<M> for KernelTables<'_> {
+    fn longest_prefix(&self, map: M, key: &M::Key) -> Option<M::Value> {
+        let value = self.maps[map].get(key).ok().flatten()?;
+        self.last_prefix
+            .set(Some(MapEntry::new(M::SPEC.name, key, &value)));
+        Some(value)
+    }
+}
+
 impl FrontendTables for KernelTables<'_> {
     fn config(&self) -> Option<&Config> {
         Some(self.config)
@@ -70,22 +86,6 @@ impl FrontendTables for KernelTables<'_> {
 
     fn has_frontend(&self, key: &SvcKey) -> bool {
         self.frontend(key, &mut Svc::default())
-    }
-
-    fn port_range(&self, key: &SvcKey) -> Option<RangeTarget> {
-        let prefix = PortPrefix::of(key);
-        self.maps[PORT_RANGES].get(&prefix).ok().flatten()
-    }
-
-    fn allows_source(&self, service: u32, client: &Ip) -> bool {
-        let key = SourcePrefix {
-            bits: Source::BITS,
-            key: Source {
-                service,
-                addr: *client,
-            },
-        };
-        matches!(self.maps[SOURCES].get(&key), Ok(Some(_)))
     }
 
     fn is_node(&self, addr: &Ip) -> bool {

@@ -68,7 +68,6 @@ fn enter_node_zone(
     role: Role,
     other: Counterpart,
 ) -> bool {
-    let tuple = &cx.flow.tuple;
     // The node always reaches its pods.
     let directions = if other == Counterpart::LocalPod || role == Role::Frontend {
         EndpointFlags::INGRESS_POLICY
@@ -85,7 +84,9 @@ fn enter_node_zone(
                 cx.flow.transport != Transport::Error && !is_exempt(packet, cx, role, other)
             }
             Role::Frontend => {
-                cx.flow.transport == Transport::Ports && !cx.conn.is_reply() && is_frontend(tuple)
+                cx.flow.transport == Transport::Ports
+                    && !cx.conn.is_reply()
+                    && is_frontend(&cx.flow.tuple, &mut cx.other_query)
             }
         };
     if applies {

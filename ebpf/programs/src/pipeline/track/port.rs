@@ -1,9 +1,8 @@
 //! Allocates the source port of a translated connection (ADR 222).
 
-use skep_abi::PROTO_TCP;
-use skep_abi::{Be16, ConfigFlags, CtEntryFlags, CtKind, PROTO_UDP, Tuple};
+use skep_abi::{Be16, ConfigFlags, CtEntryFlags, CtKind, PROTO_TCP, PROTO_UDP, Tuple};
 use skep_global::global;
-use skep_logic::{PORT_TRIES, UNPRIVILEGED, may_keep_port, snat_port};
+use skep_logic::{PORT_TRIES, Query, UNPRIVILEGED, may_keep_port, snat_port};
 
 use super::{Evict, has_clash};
 use crate::context::{Context, Destination, Rivals};
@@ -78,8 +77,8 @@ pub(super) fn allocate_port(packet: impl AnyPacket, cx: &mut Context) -> Added {
 
 /// Whether a frontend or a socket of the host would get packets with this tuple.
 #[inline(always)]
-pub fn is_used_by_host(packet: impl AnyPacket, tuple: &Tuple) -> bool {
-    is_frontend(tuple) || socket_state(packet, NODE_NETNS, tuple) != 0
+pub fn is_used_by_host(packet: impl AnyPacket, tuple: &Tuple, scratch: &mut Query) -> bool {
+    is_frontend(tuple, scratch) || socket_state(packet, NODE_NETNS, tuple) != 0
 }
 
 #[global]
@@ -118,7 +117,7 @@ fn is_masqueraded(cx: &mut Context) -> bool {
 
 /// Whether the port belongs to a frontend, a socket or an untracked flow.
 #[global]
-fn has_rival(packet: impl AnyPacket, cx: &Context) -> bool {
+fn has_rival(packet: impl AnyPacket, cx: &mut Context) -> bool {
     let to = &cx.conn.entry.to;
     let reply = &cx.reply_tuple;
     let rivals = if cx.conn.has(CtEntryFlags::SNAT) {
@@ -129,7 +128,7 @@ fn has_rival(packet: impl AnyPacket, cx: &Context) -> bool {
 
     match (rivals, to.proto) {
         (Rivals::Host, _) => {
-            is_used_by_host(packet, reply)
+            is_used_by_host(packet, reply, &mut cx.other_query)
                 || (cx.is_on(ConfigFlags::INHERITS) && is_inherited(reply))
         }
         (Rivals::Client, PROTO_UDP) => is_traced(to, cx.now),

@@ -228,7 +228,7 @@ pub fn port_conflicts_with_host(packet: impl AnyPacket, cx: &mut Context) -> boo
     } else {
         copy_reversed(&mut cx.socket_tuple, &cx.conn.entry.to);
     }
-    if !track::is_used_by_host(packet, &cx.socket_tuple) {
+    if !track::is_used_by_host(packet, &cx.socket_tuple, &mut cx.other_query) {
         return false;
     }
 
