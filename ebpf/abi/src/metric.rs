@@ -35,7 +35,7 @@ pub enum Metric {
     DropSpoofed = 5,
     /// A pod sent to a multicast or broadcast address, or something other than IP.
     DropNotUnicast = 6,
-    /// No SNAT port was free for a flow that leaves the cluster.
+    /// No source port was free for a flow that is masqueraded, or goes to a Service's backend.
     DropNatPorts = 7,
     /// A packet cannot be masqueraded: it is DCCP, UDP-Lite, or ICMP other than echoes and errors.
     DropNatProtocol = 8,
@@ -73,6 +73,9 @@ pub enum Metric {
     DropWaitFull = 23,
     /// A host process was denied binding a port that a Service uses.
     BindRefused = 32,
+    /// No source port was free, so a connection got one that was closed within the last minute. The
+    /// packet is sent, but the server may ignore it until the client repeats its SYN.
+    NatPortReused = 33,
     /// A `connect` was translated.
     Connect = 64,
     /// A datagram of an unconnected socket was translated.
@@ -127,6 +130,9 @@ pub enum Metric {
     KernelDropNotReported = 90,
     /// A packet went to the daemon, to wait for its Service to wake.
     Waiting = 91,
+    /// A connection that was closed within the last minute was evicted, because the table is nearly
+    /// full. Its source port may be reused too early.
+    TimeWaitEvicted = 100,
 }
 
 impl Metric {
@@ -134,7 +140,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 51] = [
+    pub const ALL: [Self; 53] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -159,6 +165,7 @@ impl Metric {
         Self::DropUnencrypted,
         Self::DropWaitFull,
         Self::BindRefused,
+        Self::NatPortReused,
         Self::Connect,
         Self::SendMsg,
         Self::LocalDelivery,
@@ -186,6 +193,7 @@ impl Metric {
         Self::TrafficNotKept,
         Self::KernelDropNotReported,
         Self::Waiting,
+        Self::TimeWaitEvicted,
     ];
 
     /// The name in tables and metrics.
@@ -216,6 +224,7 @@ impl Metric {
             Self::DropWaitFull => "wait_full",
             Self::Waiting => "waiting",
             Self::BindRefused => "bind_refused",
+            Self::NatPortReused => "nat_port_reused",
             Self::Connect => "connect",
             Self::SendMsg => "sendmsg",
             Self::LocalDelivery => "local_delivery",
@@ -239,6 +248,7 @@ impl Metric {
             Self::PolicyAudited => "policy_audited",
             Self::FlowNotKept => "flow_not_kept",
             Self::CtEvicted => "ct_evicted",
+            Self::TimeWaitEvicted => "time_wait_evicted",
             Self::MapReread => "map_reread",
             Self::KernelDropNotReported => "kernel_drop_not_reported",
             Self::TrafficNotKept => "traffic_not_kept",

@@ -1,14 +1,21 @@
-//! The source ports that a new connection tries (ADR 222).
+//! The source ports that a new connection tries, and those that it may reuse (ADR 222, 374).
 
-use skep_abi::{Be16, Config, CtKind, SCOPE_EXTERNAL, SvcKey, Tuple};
+use skep_abi::{
+    Be16, CT_TICK_BITS, Config, CtKind, CtState, CtStatus, SCOPE_EXTERNAL, SvcKey, Tuple,
+};
 
+use crate::conntrack::{is_closed, is_tentative};
 use crate::maglev::{flow_hash, scale};
 
-/// Ports tried for a new connection. At 90 % port usage towards a destination, one in twelve needs
-/// the reserve.
-pub const PORT_TRIES: u32 = 32;
-/// After this number of tries, ports come from the source's share of the reserve.
+/// Ports tried for a new connection. At 90 % port usage towards a destination, one in 25,000 finds
+/// no free one outside the reserve.
+pub const PORT_TRIES: u32 = 4 * TRIES_PER_ROUND;
+/// The tries of a round, which ends with some in the reserve.
+pub const TRIES_PER_ROUND: u32 = 32;
+/// After this number of a round's tries, ports come from the source's share of the reserve.
 const TRIES_COMMON: u32 = 24;
+/// After this number of tries, [`PortRange::QuietFirst`] is the whole range.
+const TRIES_QUIET: u32 = 4;
 /// A source can use one port in each group of this size in the reserve.
 const GROUP_BITS: u32 = 4;
 /// Keeps the reserve of the default range above the ephemeral ports of Linux.
@@ -17,19 +24,88 @@ const GROUPS_MAX: u32 = 256;
 const RESERVE_SPAN_MIN: u32 = 1_024;
 /// Lower ports are privileged. Some servers, such as NFS, accept no others.
 pub const UNPRIVILEGED: u16 = 1_024;
-/// The ports for flows that are not masqueraded, if the SNAT range has them all. They are below
-/// node ports and ephemeral ports, because not all direct flows to a backend pass a program.
-const SERVICE_PORTS: (u16, u16) = (11_000, 29_999);
+/// Ports that sockets rarely have, because they are below node ports and ephemeral ports.
+const QUIET_PORTS: (u16, u16) = (11_000, 29_999);
+/// Linux keeps a socket in `TIME_WAIT` for a minute, and its timer may be four seconds late.
+const TIME_WAIT_TICKS: i32 = (65_000_000_000_u64 >> CT_TICK_BITS) as i32;
 
-/// The first and last port from which a connection of an unprivileged client gets its own.
+/// The part of the SNAT range from which a connection of an unprivileged client gets its port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PortRange {
+    /// All of it.
+    Whole,
+    /// The quiet ports, and the others when those get scarce.
+    QuietFirst,
+    /// Only the quiet ports, because the programs cannot see all flows with the same addresses.
+    Quiet,
+}
+
+/// The harm of giving a connection's port to a new one. The order is that of preference.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReuseCost(u32);
+
+impl ReuseCost {
+    /// Both ends have forgotten the connection.
+    pub const NONE: Self = Self(0);
+    /// The connection is not established yet, and would fail.
+    pub const TENTATIVE: Self = Self(u32::MAX - 1);
+    /// The connection keeps its port.
+    pub const FORBIDDEN: Self = Self(u32::MAX);
+
+    /// The cost for a connection. Between [`Self::NONE`] and [`Self::TENTATIVE`], it is the ticks
+    /// for which the server may still be in `TIME_WAIT`, and ignore the SYN of another client.
+    #[inline(always)]
+    pub fn of(status: CtStatus, now: u32, evicts_tentative: bool) -> Self {
+        if status.state == CtState::TIME_WAIT {
+            let idle = now.wrapping_sub(status.seen).cast_signed();
+            Self(TIME_WAIT_TICKS.wrapping_sub(idle).max(0).cast_unsigned())
+        } else if is_closed(status.state) {
+            Self::NONE
+        } else if evicts_tentative && is_tentative(status.state) {
+            Self::TENTATIVE
+        } else {
+            Self::FORBIDDEN
+        }
+    }
+
+    /// Whether the connection is closed, but its server may still be in `TIME_WAIT`.
+    #[inline(always)]
+    pub const fn is_early(self) -> bool {
+        Self::NONE.0 < self.0 && self.0 < Self::TENTATIVE.0
+    }
+
+    /// Whether this is the smaller harm.
+    #[inline(always)]
+    pub const fn is_below(self, other: Self) -> bool {
+        self.0 < other.0
+    }
+}
+
+/// Whether a port is one that sockets rarely have.
 #[inline(always)]
-pub fn snat_range(config: &Config, kind: CtKind) -> (u16, u16) {
+pub const fn is_quiet_port(port: u16) -> bool {
+    QUIET_PORTS.0 <= port && port <= QUIET_PORTS.1
+}
+
+/// Whether a Service's connection may get a port even while most others are free.
+pub fn is_tried_first(config: &Config, port: u16) -> bool {
+    let (first, last) = snat_range(config, PortRange::QuietFirst, 0);
+    (first..=last).contains(&port)
+}
+
+/// The first and last port for an attempt. A SNAT range that lacks some quiet ports is used whole.
+#[inline(always)]
+fn snat_range(config: &Config, range: PortRange, attempt: u32) -> (u16, u16) {
     let first = config.nat_port_min;
     let last = config.nat_port_max;
-    let is_narrowed =
-        kind != CtKind::MASQUERADE && first <= SERVICE_PORTS.0 && SERVICE_PORTS.1 <= last;
-    if is_narrowed {
-        SERVICE_PORTS
+    let wants_quiet = match range {
+        PortRange::Whole => false,
+        PortRange::QuietFirst => attempt < TRIES_QUIET,
+        PortRange::Quiet => true,
+    };
+    if wants_quiet && first <= QUIET_PORTS.0 && QUIET_PORTS.1 <= last {
+        QUIET_PORTS
     } else {
         (first, last)
     }
@@ -69,15 +145,22 @@ fn divide(first: u16, last: u16) -> (u32, u32) {
 /// The end of the range is a reserve, which keeps one source from taking all ports towards a
 /// destination. Two sources have the same port in about every sixteenth of its groups.
 #[inline(always)]
-pub fn snat_port(config: &Config, client: &Tuple, kind: CtKind, attempt: u32, random: u32) -> Be16 {
+pub fn snat_port(
+    config: &Config,
+    client: &Tuple,
+    kind: CtKind,
+    range: PortRange,
+    attempt: u32,
+    random: u32,
+) -> Be16 {
     const FACTOR: u32 = 0x9e37_79b1;
     let is_for_service = kind == CtKind::SERVICE;
     // The identifier of an echo has no class.
-    let has_class = client.dst_port.get() != 0 && (!is_for_service || attempt < TRIES_COMMON / 2);
+    let has_class = client.dst_port.get() != 0 && (!is_for_service || attempt < TRIES_PER_ROUND);
     let (first, last) = match client.src_port.get() {
         ..512 if has_class => (1, 511),
         ..UNPRIVILEGED if has_class => (600, UNPRIVILEGED - 1),
-        _ => snat_range(config, kind),
+        _ => snat_range(config, range, attempt),
     };
     let (common, groups) = divide(first, last);
     let offset = if attempt == 0 && is_for_service {
@@ -90,7 +173,7 @@ pub fn snat_port(config: &Config, client: &Tuple, kind: CtKind, attempt: u32, ra
         // Linux connects from even ports. The range is larger, so a client's ports do not collide.
         let own = u32::from(client.src_port.get().rotate_right(1));
         ((flow_hash(&to, &client.src, Be16::new(0)) >> 16) + own) % common.max(1)
-    } else if attempt < TRIES_COMMON || groups == 0 {
+    } else if attempt % TRIES_PER_ROUND < TRIES_COMMON || groups == 0 {
         scale(random, common)
     } else {
         let group = scale(random, groups);
@@ -129,7 +212,7 @@ mod tests {
         } else {
             CtKind::MASQUERADE
         };
-        let port = snat_port(&config, &client, kind, attempt, random).get();
+        let port = snat_port(&config, &client, kind, PortRange::Whole, attempt, random).get();
         assert!((11_000..=29_999).contains(&port));
         port
     }
@@ -143,6 +226,59 @@ mod tests {
         };
         assert!(ports(0).eq(ports(u32::MAX)));
         assert_eq!(ports(0).collect::<BTreeSet<_>>().len(), ports(0).count());
+    }
+
+    #[test]
+    fn only_later_tries_leave_the_quiet_ports() {
+        let config = Config {
+            nat_port_min: 1_024,
+            nat_port_max: u16::MAX,
+            ..Config::default()
+        };
+        let client = Tuple {
+            src_port: Be16::new(40_000),
+            ..Tuple::default()
+        };
+        let is_quiet = |range, attempt| {
+            let port = snat_port(&config, &client, CtKind::SERVICE, range, attempt, u32::MAX);
+            is_quiet_port(port.get())
+        };
+
+        for attempt in 0..=PORT_TRIES {
+            assert!(is_quiet(PortRange::Quiet, attempt));
+            assert_eq!(
+                is_quiet(PortRange::QuietFirst, attempt),
+                attempt < TRIES_QUIET
+            );
+        }
+    }
+
+    #[test]
+    fn the_port_that_its_server_forgets_first_is_reused_first() {
+        const NOW: u32 = 1_000;
+        let cost = |state, idle_s: u64, evicts_tentative| {
+            let status = CtStatus {
+                state,
+                seen: NOW - ((idle_s * 1_000_000_000) >> CT_TICK_BITS) as u32,
+                ..CtStatus::default()
+            };
+            ReuseCost::of(status, NOW, evicts_tentative)
+        };
+
+        let rising = [
+            cost(CtState::TIME_WAIT, 70, true),
+            cost(CtState::TIME_WAIT, 60, true),
+            cost(CtState::TIME_WAIT, 0, true),
+            cost(CtState::SYN_RECV, 0, true),
+            cost(CtState::ESTABLISHED, 200, true),
+        ];
+        assert!(rising.is_sorted_by(|a, b| a.is_below(*b)));
+        assert_eq!(
+            rising.map(ReuseCost::is_early),
+            [false, true, true, false, false]
+        );
+        assert_eq!(cost(CtState::CLOSE, 0, false), ReuseCost::NONE);
+        assert_eq!(cost(CtState::SYN_RECV, 0, false), ReuseCost::FORBIDDEN);
     }
 
     #[test]

@@ -4,10 +4,10 @@
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
 use skep_abi::{
-    ConfigFlags, CtRow, Egress, Endpoint, EndpointFlags, FlowEvent, Interface, Ip, Metric,
+    Be16, ConfigFlags, CtRow, Egress, Endpoint, EndpointFlags, FlowEvent, Interface, Ip, Metric,
     RemoteFlags, Tuple,
 };
-use skep_logic::{Flow, IpHeader, Query, Reply, Search, Solicitation};
+use skep_logic::{Flow, IpHeader, Query, Reply, ReuseCost, Search, Solicitation};
 
 use crate::kernel::fib::Route;
 use crate::kernel::packet::AnyPacket;
@@ -85,6 +85,8 @@ pub struct Context {
     pub generation: u32,
     /// How a connection that is being added gets its source port.
     pub ports: PortPolicy,
+    /// The source that it takes from another connection if it finds no free one.
+    pub reusable: Reusable,
     /// The tuple of the replies to a flow.
     pub reply_tuple: Tuple,
     /// The connection that already has that tuple.
@@ -141,6 +143,13 @@ pub struct PortPolicy {
     pub evicts_tentative: bool,
     /// Whether the connection may be masqueraded later, and must differ from those that are.
     pub avoids_masqueraded: bool,
+}
+
+/// The source of a tracked connection, which a new connection could take.
+#[repr(C)]
+pub struct Reusable {
+    pub cost: ReuseCost,
+    pub port: Be16,
 }
 
 /// The end of a connection whose sockets a source port must not collide with.

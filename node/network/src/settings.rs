@@ -70,7 +70,8 @@ pub struct NetworkSettings {
     /// Sizes of eBPF maps, e.g. AFFINITY=100000. Existing maps keep theirs until a reboot.
     #[arg(long, value_name = "MAP=ENTRIES,...")]
     pub bpf_map_sizes: Option<MapSizes>,
-    /// Source ports for masqueraded connections [default: 1024-65535].
+    /// Source ports for connections that are masqueraded, or translated to a Service's backend
+    /// [default: 1024-65535].
     #[arg(long, value_name = "FIRST-LAST", value_parser = ports::<1024>)]
     pub snat_port_range: Option<RangeInclusive<u16>>,
     /// Give new pods netkit interfaces instead of veths, if the kernel has them.

@@ -10,7 +10,8 @@ use skep_abi::{
 };
 use skep_global::global;
 use skep_logic::{
-    Flow, advance, exhausted_owner, is_closed, is_tentative, note_ack, ticks_left, verdict_stamp,
+    Flow, ReuseCost, advance, exhausted_owner, is_closed, is_tentative, note_ack, ticks_left,
+    verdict_stamp,
 };
 
 use crate::kernel::{atomic_add, coarse_ns, compare_and_swap, random};
@@ -420,20 +421,38 @@ fn added(result: Result<(), i32>) -> Added {
     }
 }
 
-/// Removes the connection in a row if it has expired, if it is closed and the table is half full,
+/// Removes the connection in a row if it has expired, if it is closed and its room is needed,
 /// or if it belongs to a host firewall that is off.
 #[global]
 pub fn collect_row(number: u32, now: u32) -> bool {
-    let (Some(row), Some(counts), Some(config)) = (Row::at(number), CT_COUNTS.get(0), config())
-    else {
+    let (Some(row), Some(config)) = (Row::at(number), config()) else {
         return false;
     };
     let status = row.status();
     let is_garbage = status.state != CtState::FREE
         && (ticks_left(status, &config.ct_timeouts, now) < 0
-            || (is_closed(status.state) && counts.used as u32 > config.ct_rows / 2)
+            || (is_closed(status.state) && is_crowded_out(status.to_bits(), now))
             || (config.node_policy().is_empty() && row.with(|row| row.original.zone) == ZONE_NODE));
     is_garbage && release_row(number, status.to_bits())
+}
+
+/// Whether the table is too full to keep a closed connection with this status.
+#[global]
+fn is_crowded_out(status: u64, now: u32) -> bool {
+    let (Some(counts), Some(config)) = (CT_COUNTS.get(0), config()) else {
+        return false;
+    };
+    let used = counts.used as u32;
+    if !ReuseCost::of(CtStatus::from_bits(status), now, false).is_early() {
+        return used > config.ct_rows / 2;
+    }
+
+    // Without its entry, the port would look free while the server is still in `TIME_WAIT`.
+    let is_nearly_full = used > config.ct_rows - config.ct_rows / 8;
+    if is_nearly_full {
+        count(Metric::TimeWaitEvicted);
+    }
+    is_nearly_full
 }
 
 /// Removes the connection in a row if it has an address, before or after translation. `false` if

@@ -9,10 +9,10 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 
 use skep_abi::{
-    BACKENDS, ConfigFlags, CtKind, INHERITED, Ip, PARKING_PORT, POD_NETNS, PROTO_UDP, PodNetns,
+    BACKENDS, ConfigFlags, INHERITED, Ip, PARKING_PORT, POD_NETNS, PROTO_UDP, PodNetns,
     SCOPE_EXTERNAL, SCOPE_INTERNAL, SVC, Svc, SvcKey, Tuple,
 };
-use skep_logic::{is_closed, is_hashed, snat_range};
+use skep_logic::{is_closed, is_hashed, is_tried_first};
 
 use crate::datapath::Datapath;
 use crate::error::{Context as _, Error};
@@ -103,7 +103,8 @@ impl Datapath {
         let entries = self.inspect().to_inherit(&cookies(pods)?)?;
         let needed = entries
             .iter()
-            .filter(|(key, _)| key.proto != PROTO_UDP || key.dst_port.get() != DNS_PORT)
+            .filter(|(_, _, risk)| *risk == Risk::Always)
+            .filter(|(key, ..)| key.proto != PROTO_UDP || key.dst_port.get() != DNS_PORT)
             .count();
         Ok(needed.saturating_sub(self.inspect().maps[INHERITED].capacity()? as usize))
     }
@@ -171,9 +172,9 @@ impl Datapath {
         let live = if self.phase() == Phase::Serving {
             kernel.netfilter_tuples()?
         } else {
-            HashSet::new()
+            HashMap::new()
         };
-        let is_gone = |(key, src): &(Tuple, Ip)| !live.contains(&Tuple { src: *src, ..*key });
+        let is_gone = |(key, src): &(Tuple, Ip)| !live.contains_key(&Tuple { src: *src, ..*key });
         let gone: Vec<_> = current
             .into_iter()
             .filter(is_gone)
@@ -250,17 +251,25 @@ impl Datapath {
     }
 }
 
+/// When the programs would disturb a flow of netfilter that `INHERITED` lacks.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Risk {
+    Always,
+    /// Only if the quiet ports towards its backend get scarce (ADR 374).
+    UnderPressure,
+}
+
 impl Inspector {
-    fn to_inherit(&self, cookies: &HashMap<Ip, u64>) -> Result<Vec<(Tuple, Ip)>, Error> {
+    fn to_inherit(&self, cookies: &HashMap<Ip, u64>) -> Result<Vec<(Tuple, Ip, Risk)>, Error> {
         let mut entries = Vec::new();
-        for tuple in self.netfilter_tuples()? {
+        for (tuple, risk) in self.netfilter_tuples()? {
             let netns = cookies.get(&tuple.src).filter(|_| tuple.proto == PROTO_UDP);
             // Socket hooks do not know the source address yet, so they look up the namespace.
             if let Some(cookie) = netns {
                 let src = Ip::of_cookie(*cookie);
-                entries.push((Tuple { src, ..tuple }, tuple.src));
+                entries.push((Tuple { src, ..tuple }, tuple.src, risk));
             }
-            entries.push((tuple, tuple.src));
+            entries.push((tuple, tuple.src, risk));
         }
         Ok(entries)
     }
@@ -268,7 +277,17 @@ impl Inspector {
     fn inherit(&self, cookies: &HashMap<Ip, u64>) -> Result<(), Error> {
         let mut entries = self.to_inherit(cookies)?;
         // If the map fills, the last entries are lost. Most UDP flows are finished DNS queries.
-        entries.sort_by_key(|(key, _)| (key.proto == PROTO_UDP, key.dst_port.get() == DNS_PORT));
+        entries.sort_by_key(|(key, _, risk)| {
+            (
+                *risk,
+                key.proto == PROTO_UDP,
+                key.dst_port.get() == DNS_PORT,
+            )
+        });
+        let entries: Vec<_> = entries
+            .into_iter()
+            .map(|(key, src, _)| (key, src))
+            .collect();
         match self.maps[INHERITED].put_all(&entries) {
             Err(Error::Full(full)) => {
                 tracing::warn!(
@@ -282,10 +301,11 @@ impl Inspector {
     }
 
     /// The tuples of netfilter's flows to Services that the programs might take for their own.
-    fn netfilter_tuples(&self) -> Result<HashSet<Tuple>, Error> {
-        let (first, last) = snat_range(&self.config()?, CtKind::SERVICE);
+    fn netfilter_tuples(&self) -> Result<HashMap<Tuple, Risk>, Error> {
+        let config = self.config()?;
+        let snat_ports = config.nat_port_min..=config.nat_port_max;
         let rows = MappedRows::open(&self.pins, &BACKENDS, false)?;
-        let mut tuples = HashSet::new();
+        let mut tuples = HashMap::new();
         let mut frontends = HashMap::new();
         let visited = netfilter::visit_translated(|flow| {
             let Flow {
@@ -316,12 +336,17 @@ impl Inspector {
                 frontends.iter().any(|frontend| is_hashed(frontend, false))
             };
             if is_needed {
-                tuples.insert(original);
+                tuples.insert(original, Risk::Always);
             }
 
             // netfilter has masqueraded the flow to a port that programs could allocate too.
-            if reply.dst != original.src && (first..=last).contains(&reply.dst_port.get()) {
-                tuples.insert(reply);
+            if reply.dst != original.src && snat_ports.contains(&reply.dst_port.get()) {
+                let risk = if is_tried_first(&config, reply.dst_port.get()) {
+                    Risk::Always
+                } else {
+                    Risk::UnderPressure
+                };
+                tuples.insert(reply, risk);
             }
         });
 

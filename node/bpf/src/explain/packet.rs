@@ -396,7 +396,8 @@ impl Explainer<'_> {
         let reason = ran
             .counted
             .iter()
-            .find(|metric| metric.is_drop())
+            // The reuse of a port stops no packet.
+            .find(|metric| metric.is_drop() && **metric != Metric::NatPortReused)
             .copied()
             .unwrap_or(Metric::Rejected);
         let mut outcome = stopped(seen.source, seen.destination, reason.name());

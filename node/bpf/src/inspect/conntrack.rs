@@ -7,7 +7,7 @@ use skep_abi::{
     Be16, CONNTRACK, CT_COUNTS, CT_INDEX, CT_TICK_BITS, CtEntry, CtEntryFlags, CtRow,
     CtStatusFlags, CtVerdict, NAME_SERVICE, Tuple, ZONE_NODE,
 };
-use skep_logic::{snat_range, ticks_left};
+use skep_logic::ticks_left;
 
 use crate::error::Error;
 use crate::inspect::Inspector;
@@ -183,22 +183,21 @@ impl Inspector {
     /// A map cannot be read.
     pub fn snat_ports(&self) -> Result<Vec<SnatPorts>, Error> {
         let config = self.config()?;
+        let range = config.nat_port_min..=config.nat_port_max;
         let mut used = HashMap::<_, u32>::new();
-        self.visit_connections(|row, CtEntry { to, kind, .. }, _| {
-            let (first, last) = snat_range(&config, *kind);
-
+        self.visit_connections(|row, CtEntry { to, .. }, _| {
             // A flow that keeps its client's address shares no ports with others.
-            if to.src != row.original.src && (first..=last).contains(&to.src_port.get()) {
+            if to.src != row.original.src && range.contains(&to.src_port.get()) {
                 let destination = Tuple {
                     src_port: Be16::new(0),
                     ..*to
                 };
-                let max = u32::from(last - first) + 1;
-                *used.entry((destination, max)).or_default() += 1;
+                *used.entry(destination).or_default() += 1;
             }
         })?;
 
-        let row = |((to, max), used): ((Tuple, _), _)| SnatPorts {
+        let max = range.len() as u32;
+        let row = |(to, used): (Tuple, _)| SnatPorts {
             destination: SocketAddr::new(to.dst.into(), to.dst_port.get()),
             proto: to.proto,
             used,

@@ -37,6 +37,7 @@ mod per_packet;
 mod pods;
 mod policy;
 mod pool;
+mod port_capacity;
 mod port_owners;
 mod port_ranges;
 mod programs;

@@ -1,23 +1,24 @@
-//! Allocates the source port of a translated connection (ADR 222).
+//! Allocates the source port of a translated connection (ADR 222, 374).
 
-use skep_abi::{Be16, ConfigFlags, CtEntryFlags, CtKind, PROTO_TCP, PROTO_UDP, Tuple};
+use skep_abi::{ConfigFlags, CtEntryFlags, CtKind, Metric, PROTO_TCP, PROTO_UDP, Tuple};
 use skep_global::global;
-use skep_logic::{PORT_TRIES, Query, UNPRIVILEGED, may_keep_port, snat_port};
+use skep_logic::{
+    PORT_TRIES, PortRange, Query, ReuseCost, TRIES_PER_ROUND, UNPRIVILEGED, is_quiet_port,
+    may_keep_port, snat_port,
+};
 
 use super::{Evict, has_clash};
 use crate::context::{Context, Destination, Rivals};
 use crate::kernel::packet::AnyPacket;
 use crate::kernel::random;
 use crate::kernel::socket::{NODE_NETNS, is_connected, socket_state};
-use crate::maps::config;
+use crate::maps::{config, count};
 use crate::table::address::is_node;
 use crate::table::conntrack::{Added, connections_of, find_connection, reserve};
 use crate::table::datagram::is_traced;
 use crate::table::inherited::is_inherited;
 use crate::table::service::is_frontend;
 
-/// After this attempt, a new connection takes the port of a closed one.
-const TRIES_FREE: u32 = 2;
 /// A pod with this many connections keeps no port of the reserve.
 const BUSY_CONNECTIONS: i32 = 256;
 
@@ -39,24 +40,25 @@ pub(super) fn allocate_port(packet: impl AnyPacket, cx: &mut Context) -> Added {
     }
 
     let keeps_address = cx.conn.is(CtKind::SERVICE) && !cx.conn.has(CtEntryFlags::SNAT);
-    for attempt in 0..=PORT_TRIES {
-        if attempt > 0 {
-            choose_port(cx, attempt - 1);
+    cx.reusable.cost = ReuseCost::FORBIDDEN;
+    // The client's own port comes before the tries, and a reusable one after them.
+    for step in 0..PORT_TRIES + 2 {
+        let evict = if step > 0 {
+            choose_source(cx, step - 1)
         } else if !prefers_own_port(cx) {
             continue;
-        }
-
-        let evict = if attempt == PORT_TRIES && cx.ports.evicts_tentative && cx.flow.is_syn() {
-            Evict::Tentative
-        } else if attempt > TRIES_FREE || (attempt == 0 && keeps_address) {
+        } else if keeps_address {
+            // The closed connection was the same client's, which has chosen to reuse the port.
             Evict::Closed
         } else {
             Evict::Nothing
         };
-        if has_clash(cx, Destination::Translated, evict)
-            || is_masqueraded(cx)
-            || has_rival(packet, cx)
-        {
+
+        if has_clash(cx, Destination::Translated, evict) {
+            note_reusable(cx);
+            continue;
+        }
+        if is_masqueraded(cx) || has_rival(packet, cx) {
             continue;
         }
         match reserve(&cx.new.original, &cx.conn) {
@@ -99,11 +101,79 @@ fn prefers_own_port(cx: &Context) -> bool {
     }
 }
 
+/// Sets the source for an attempt. Returns which connection must yield if it has that source.
+#[global]
+fn choose_source(cx: &mut Context, attempt: u32) -> Evict {
+    // After a round without a free port, it is not worth going on if reuse harms nobody.
+    let cost = cx.reusable.cost;
+    let reuses = if cost == ReuseCost::NONE {
+        attempt >= TRIES_PER_ROUND
+    } else {
+        attempt == PORT_TRIES && cost != ReuseCost::FORBIDDEN
+    };
+    if !reuses {
+        choose_port(cx, attempt);
+        return Evict::Nothing;
+    }
+
+    cx.conn.entry.to.src_port = cx.reusable.port;
+    cx.reusable.cost = ReuseCost::FORBIDDEN;
+    if cost.is_early() {
+        count(Metric::NatPortReused);
+    }
+    if cost == ReuseCost::TENTATIVE {
+        Evict::Tentative
+    } else {
+        Evict::Closed
+    }
+}
+
 #[global]
 fn choose_port(cx: &mut Context, attempt: u32) {
+    let random = random();
+    let Some(config) = config() else { return };
     let kind = cx.conn.entry.kind;
-    let port = config().map(|config| snat_port(config, &cx.new.original, kind, attempt, random()));
-    cx.conn.entry.to.src_port = port.unwrap_or(Be16::new(0));
+    let port = snat_port(
+        config,
+        &cx.new.original,
+        kind,
+        port_range(cx),
+        attempt,
+        random,
+    );
+    cx.conn.entry.to.src_port = port;
+}
+
+/// The ports for which [`has_rival`] finds the other flows with the connection's addresses. Those
+/// that begin later must pass a program, which remaps them.
+#[inline(always)]
+fn port_range(cx: &Context) -> PortRange {
+    match cx.conn.entry.kind {
+        CtKind::MASQUERADE => PortRange::Whole,
+        CtKind::SERVICE if is_forwarded(cx) => PortRange::QuietFirst,
+        // The client is a local pod, whose sockets can be looked up.
+        CtKind::SERVICE if !cx.conn.has(CtEntryFlags::SNAT) && cx.src.netns != 0 => {
+            PortRange::QuietFirst
+        }
+        _ => PortRange::Quiet,
+    }
+}
+
+/// Whether a Service's connection is between two other hosts.
+#[inline(always)]
+fn is_forwarded(cx: &Context) -> bool {
+    cx.conn.has(CtEntryFlags::SNAT) && matches!(cx.ports.rivals, Rivals::Server)
+}
+
+/// Remembers the source of `cx.clash`, if no earlier attempt has found a better one to reuse.
+#[global]
+fn note_reusable(cx: &mut Context) {
+    let evicts_tentative = cx.ports.evicts_tentative && cx.flow.is_syn();
+    let cost = ReuseCost::of(cx.clash.status, cx.now, evicts_tentative);
+    if cost.is_below(cx.reusable.cost) {
+        cx.reusable.cost = cost;
+        cx.reusable.port = cx.conn.entry.to.src_port;
+    }
 }
 
 /// Whether a pod already sends out of the cluster with the translated tuple, on its own.
@@ -132,9 +202,9 @@ fn has_rival(packet: impl AnyPacket, cx: &mut Context) -> bool {
                 || (cx.is_on(ConfigFlags::INHERITS) && is_inherited(reply))
         }
         (Rivals::Client, PROTO_UDP) => is_traced(to, cx.now),
-        // Other ports come from a range that the pod's own sockets do not use.
+        // The pod's own sockets rarely use the quiet ports, so those are not worth a lookup.
         (Rivals::Client, PROTO_TCP) => {
-            to.src_port.get() < UNPRIVILEGED
+            !is_quiet_port(to.src_port.get())
                 && cx.src.netns != 0
                 && is_connected(packet, cx.src.netns, reply)
         }
