@@ -26,7 +26,7 @@ rules:
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
   - {apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch]}
   - {apiGroups: [skep.io], resources: [nodenetworkpolicies, l2announcements, bgppeers, egressaddresses], verbs: [list, watch]}
-  # To publish and withdraw the node's WireGuard keys.
+  # To publish and withdraw the node's WireGuard keys and SNAT addresses.
   - {apiGroups: [""], resources: [nodes], verbs: [patch]}
   {{- end }}
   # The condition SkepNetwork, and the label network.skep.io/serving.

@@ -87,6 +87,9 @@ pub const NODE_POD: u32 = 1;
 /// Value of `NODE_ADDRS`: an address of a [secondary interface](Interface::is_secondary).
 pub const NODE_SECONDARY: u32 = 2;
 
+/// The SNAT addresses of a node in one family. They differ only in their last byte.
+pub const SNAT_ADDRS_MAX: u32 = 64;
+
 /// The one row of `CONFIG`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -131,6 +134,10 @@ pub struct Config {
     pub secondary_interfaces: u64,
     /// The network and the mask of the node's pod CIDRs, IPv4 first; zeros if it has none.
     pub pod_cidrs: [[Ip; 2]; 2],
+    /// The first of the node's SNAT addresses, IPv4 first (ADR 375).
+    pub snat_addrs: [Ip; 2],
+    /// Their number: 0, or a power of two up to [`SNAT_ADDRS_MAX`] to which the first is aligned.
+    pub snat_addrs_len: [u32; 2],
 }
 
 /// Whether a thread's name, as in `/proc/PID/comm`, is that of one of Skep's daemons or of
@@ -155,6 +162,18 @@ impl Config {
         let matches =
             |word: usize| addr.words()[word] & mask.words()[word] == network.words()[word];
         (mask.words()[0] != 0).then(|| matches(3) && matches(2) && matches(1) && matches(0))
+    }
+
+    /// The first of the node's SNAT addresses in a family, and the bits of its last byte in which
+    /// they differ; `None` if there are none.
+    #[inline(always)]
+    pub fn snat_block(&self, v4: bool) -> Option<(&Ip, u8)> {
+        let (first, len) = if v4 {
+            (&self.snat_addrs[0], self.snat_addrs_len[0])
+        } else {
+            (&self.snat_addrs[1], self.snat_addrs_len[1])
+        };
+        (len != 0).then_some((first, len.wrapping_sub(1) as u8))
     }
 
     /// The directions in which policies select the node.
@@ -199,6 +218,6 @@ impl Interface {
 }
 
 layout! {
-    Config = 288,
+    Config = 328,
     Interface = 56,
 }

@@ -15,6 +15,14 @@ maps! {
         grows: true,
         is_in_events: true,
     }
+
+    /// The SNAT addresses of all nodes, with the node's address of the same family. Policies see
+    /// that instead (ADR 375).
+    SNAT_ADDRS: LpmTrie<PrefixKey, Ip> by Daemon {
+        // One row for each node and family.
+        entries: 65_536,
+        grows: true,
+    }
 }
 
 flags! {
@@ -39,7 +47,7 @@ pub const TUNNEL_MAC: crate::Mac = [0x0a, 0x76, 0, 0, 0, 1];
 /// Network identifier of the cluster's tunnel.
 pub const OVERLAY_VNI: u32 = 0x73_6b_70;
 
-/// Key of `IPCACHE`. The kernel expects the length of the prefix in bits, host order, and then the
+/// Key of `IPCACHE` and `SNAT_ADDRS`. The kernel expects the length of the prefix in bits, host order, and then the
 /// bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -34,7 +34,7 @@ pub use neighbor::{ON_LINK_HOPS, Solicitation};
 pub use packet::{ETH_LEN, IpHeader, Malformed, Packet, Part, V4_LEN, V6_LEN};
 pub use policy::{End, Policies, Search, Verdict, allows, denied, evaluate, evaluate_direction};
 pub use port::{
-    PORT_TRIES, PortRange, ReuseCost, TRIES_PER_ROUND, UNPRIVILEGED, is_quiet_port, is_tried_first,
+    PORT_TRIES, PortRange, ReuseCost, TRIES_COMMON, UNPRIVILEGED, is_quiet_port, is_tried_first,
     may_keep_port, snat_port,
 };
 pub use reply::{Cause, REPLY_MAX, REPLY_MIN, Reply, refusal};

@@ -20,6 +20,8 @@ pub trait Policies: Sized {
     /// The peer id of an address without an identity: [`skep_abi::PEER_UNKNOWN_POD`],
     /// [`skep_abi::PEER_OTHER_NODES`], or 0.
     fn unidentified(&self, addr: &Ip) -> u32;
+    /// Replaces the address in the search's `block` by its node's, if it is a SNAT address.
+    fn resolve_snat_addr(&self, search: &mut Search);
     /// The smallest address block for the search's `block`; 0 if there is none.
     fn block(&self, search: &Search) -> u32;
     /// Sets the search's `domains`, for the address that its pod connects to.
@@ -209,17 +211,21 @@ pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip
     search.row.key.subject = subject.identity;
     search.block.key.owner = subject.namespace;
     search.found = PolicyRow::default();
+    search.block.key.addr = *other;
     let peer = tables.peer(other, search);
     if peer.identity != 0 {
         [PEER_ANY_POD, peer.namespace, peer.identity]
             .into_iter()
             .for_each(|id| tables.add_row(search, id));
     } else {
-        add_peer(tables, search, tables.unidentified(other));
+        // A verdict must not depend on which of its addresses a node has forwarded from.
+        if search.row.key.direction & POLICY_EGRESS == 0 {
+            tables.resolve_snat_addr(search);
+        }
+        add_peer(tables, search, tables.unidentified(&search.block.key.addr));
     }
     tables.add_row(search, PEER_ANYONE);
     search.block.bits = BLOCK_BITS_OWNER + 128;
-    search.block.key.addr = *other;
     add_block(tables, search, search.block.key.owner);
     if search.is_node || search.row.key.direction & POLICY_EGRESS != 0 {
         add_block(tables, search, BLOCK_OF_CLUSTER);

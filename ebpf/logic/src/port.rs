@@ -11,9 +11,9 @@ use crate::maglev::{flow_hash, scale};
 /// no free one outside the reserve.
 pub const PORT_TRIES: u32 = 4 * TRIES_PER_ROUND;
 /// The tries of a round, which ends with some in the reserve.
-pub const TRIES_PER_ROUND: u32 = 32;
+const TRIES_PER_ROUND: u32 = 32;
 /// After this number of a round's tries, ports come from the source's share of the reserve.
-const TRIES_COMMON: u32 = 24;
+pub const TRIES_COMMON: u32 = 24;
 /// After this number of tries, [`PortRange::QuietFirst`] is the whole range.
 const TRIES_QUIET: u32 = 4;
 /// A source can use one port in each group of this size in the reserve.
@@ -88,7 +88,7 @@ pub const fn is_quiet_port(port: u16) -> bool {
     QUIET_PORTS.0 <= port && port <= QUIET_PORTS.1
 }
 
-/// Whether a Service's connection may get a port even while most others are free.
+/// Whether [`PortRange::QuietFirst`] gives a port even while most others are free.
 pub fn is_tried_first(config: &Config, port: u16) -> bool {
     let (first, last) = snat_range(config, PortRange::QuietFirst, 0);
     (first..=last).contains(&port)
@@ -156,7 +156,7 @@ pub fn snat_port(
     const FACTOR: u32 = 0x9e37_79b1;
     let is_for_service = kind == CtKind::SERVICE;
     // The identifier of an echo has no class.
-    let has_class = client.dst_port.get() != 0 && (!is_for_service || attempt < TRIES_PER_ROUND);
+    let has_class = client.dst_port.get() != 0 && (!is_for_service || attempt < TRIES_COMMON);
     let (first, last) = match client.src_port.get() {
         ..512 if has_class => (1, 511),
         ..UNPRIVILEGED if has_class => (600, UNPRIVILEGED - 1),
@@ -175,6 +175,9 @@ pub fn snat_port(
         ((flow_hash(&to, &client.src, Be16::new(0)) >> 16) + own) % common.max(1)
     } else if attempt % TRIES_PER_ROUND < TRIES_COMMON || groups == 0 {
         scale(random, common)
+    } else if kind == CtKind::REMAPPED {
+        // The flow keeps its own address, so it needs no share.
+        common + scale(random, groups << GROUP_BITS)
     } else {
         let group = scale(random, groups);
         let [a, b, c, d] = client.src.words();

@@ -149,6 +149,7 @@ pub struct PortPolicy {
 #[repr(C)]
 pub struct Reusable {
     pub cost: ReuseCost,
+    pub addr: Ip,
     pub port: Be16,
 }
 

@@ -69,7 +69,7 @@ pub use maglev::{maglev_size, maglev_table, round_robin_size};
 pub use mode::UnknownMode;
 pub use model::{Change, Model, Outcome};
 pub use name::{ObjectName, PortName};
-pub use node::{NodeSpec, Nodes};
+pub use node::{NodeSpec, Nodes, SNAT_ADDRESSES};
 pub use observed::{Connection, Observed, Owner, dns_server_pod};
 pub use policy::failsafe::Failsafe;
 pub use policy::{
@@ -82,7 +82,7 @@ pub use quota::{Quota, Refusal};
 pub use round_robin::{gcd, weighted_round_robin};
 pub use route_mtu::{NextHop, RouteMtu, plan_route_mtus};
 pub use routing::{
-    Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSpec, plan_mixed_routing,
+    Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSpec, SnatSpec, plan_mixed_routing,
     plan_routing,
 };
 pub use skep_balancing::{

@@ -10,6 +10,10 @@ use serde::Serialize;
 use crate::problem::Problem;
 use crate::{Keys, ObjectName, PublicKey, WIREGUARD_KEYS, WIREGUARD_POD_RANGES, WIREGUARD_ROTATE};
 
+/// The annotation of a Node with its SNAT addresses: a prefix of each pod CIDR, in which no pod has
+/// an address (ADR 375).
+pub const SNAT_ADDRESSES: &str = "network.skep.io/snat-addresses";
+
 /// Type of the addresses that other nodes use.
 const INTERNAL: &str = "InternalIP";
 
@@ -22,6 +26,8 @@ pub struct NodeSpec {
     pub addresses: Vec<IpAddr>,
     /// Its pod CIDRs.
     pub pod_cidrs: Vec<IpNet>,
+    /// Its SNAT addresses: at most one prefix for each pod CIDR.
+    pub snat_prefixes: Vec<IpNet>,
     /// Its WireGuard keys.
     pub keys: Keys,
     /// Whether it is asked to rotate its key.
@@ -155,14 +161,36 @@ fn decode_node(node: &Node, problems: &mut Vec<Problem>) -> Option<NodeSpec> {
         .into_iter()
         .flat_map(|text| text.split(','));
     let pod_ranges = ranges.filter_map(|text| text.parse().ok()).collect();
+
+    let snat_prefixes = annotation(SNAT_ADDRESSES).map(|text| {
+        decode_snat_prefixes(text, &pod_cidrs).unwrap_or_else(|| {
+            let field = format!("metadata.annotations[{SNAT_ADDRESSES}]");
+            problems.push(Problem::new("Node", &object, field, text));
+            Vec::new()
+        })
+    });
     Some(NodeSpec {
         name,
         addresses,
         pod_cidrs,
+        snat_prefixes: snat_prefixes.unwrap_or_default(),
         keys,
         must_rotate: annotation(WIREGUARD_ROTATE).is_some(),
         pod_ranges,
     })
+}
+
+/// `None` unless each prefix is in another of the pod CIDRs, so that a node speaks only for its own
+/// addresses.
+fn decode_snat_prefixes(text: &str, pod_cidrs: &[IpNet]) -> Option<Vec<IpNet>> {
+    let mut unused = pod_cidrs.to_vec();
+    let decode = |text: &str| {
+        let prefix = text.parse::<IpNet>().ok()?.trunc();
+        let index = unused.iter().position(|cidr| cidr.contains(&prefix))?;
+        unused.swap_remove(index);
+        Some(prefix)
+    };
+    text.split(',').map(decode).collect()
 }
 
 #[cfg(test)]
@@ -241,5 +269,27 @@ mod tests {
                 .collect::<Vec<_>>(),
             ["c"]
         );
+    }
+
+    #[test]
+    fn snat_addresses_must_be_in_the_nodes_own_pod_cidrs() {
+        let decode = |text: &str| {
+            let cidrs = json!({"podCIDRs": ["10.42.1.0/24", "fd00:42:1::/64"]});
+            let mut node = node("a", cidrs, json!([]));
+            node.metadata.annotations = Some([(SNAT_ADDRESSES.to_owned(), text.to_owned())].into());
+            let mut problems = Vec::new();
+            let spec = decode_node(&node, &mut problems).unwrap();
+            (spec.snat_prefixes.len(), problems.len())
+        };
+
+        assert_eq!(decode("10.42.1.252/30,fd00:42:1::fc/126"), (2, 0));
+        for bad in [
+            "10.42.2.252/30",
+            "10.42.0.0/16",
+            "10.42.1.8/32,10.42.1.9/32",
+            "x",
+        ] {
+            assert_eq!(decode(bad), (0, 1), "{bad}");
+        }
     }
 }

@@ -27,6 +27,8 @@ pub struct RoutingSpec {
     pub routes: Vec<RouteSpec>,
     /// Prefixes of the cluster, sorted and without duplicates.
     pub remotes: Vec<RemoteSpec>,
+    /// The SNAT addresses of all nodes.
+    pub snat: Vec<SnatSpec>,
     /// Problems of nodes, as messages.
     pub problems: Vec<String>,
 }
@@ -65,6 +67,15 @@ pub struct RemoteSpec {
     pub name: String,
     /// Whether packets go there through the tunnel.
     pub tunnel: bool,
+}
+
+/// Addresses from which a node forwards when its own is out of ports (ADR 375).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct SnatSpec {
+    /// The addresses.
+    pub prefix: IpNet,
+    /// The node's address of the same family, which policies see instead.
+    pub node: IpAddr,
 }
 
 /// Kind of a prefix.
@@ -132,6 +143,8 @@ pub fn plan_mixed_routing<'a>(
             if !draft.claim(RemoteKind::Pods, prefix, node, endpoint, tunnel) {
                 continue;
             }
+            draft.snat.extend(snat_in(node, prefix));
+
             let hop = match (is_own, tunnel) {
                 // An unused address of the node's own pods must not follow the default route.
                 (true, _) => Hop::Unreachable,
@@ -170,6 +183,7 @@ pub fn plan_mixed_routing<'a>(
             .map(|(prefix, hop)| RouteSpec { prefix, hop })
             .collect(),
         remotes: draft.remotes.into_values().collect(),
+        snat: draft.snat,
         problems: draft.problems,
     }
 }
@@ -178,6 +192,7 @@ pub fn plan_mixed_routing<'a>(
 struct Draft {
     routes: BTreeMap<IpNet, Hop>,
     remotes: BTreeMap<IpNet, RemoteSpec>,
+    snat: Vec<SnatSpec>,
     problems: Vec<String>,
 }
 
@@ -211,6 +226,22 @@ impl Draft {
         );
         true
     }
+}
+
+/// A node's SNAT addresses in one of its pod CIDRs, if it has an own address of that family.
+fn snat_in(node: &NodeSpec, pod_cidr: IpNet) -> Option<SnatSpec> {
+    let prefix = node
+        .snat_prefixes
+        .iter()
+        .find(|it| pod_cidr.contains(*it))?;
+    let address = node
+        .addresses
+        .iter()
+        .find(|it| it.is_ipv4() == prefix_is_v4(prefix))?;
+    Some(SnatSpec {
+        prefix: *prefix,
+        node: *address,
+    })
 }
 
 /// An address of the requested family, if there is one.

@@ -26,8 +26,8 @@ use prost::Message as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skep_netmodel::{
-    AUDIT, ClusterNetworkPolicy, HAS_POLICIES, ON_OTHER_NODE, ObjectName, WIREGUARD_KEYS,
-    WIREGUARD_POD_RANGES, WIREGUARD_ROTATE,
+    AUDIT, ClusterNetworkPolicy, HAS_POLICIES, ON_OTHER_NODE, ObjectName, SNAT_ADDRESSES,
+    WIREGUARD_KEYS, WIREGUARD_POD_RANGES, WIREGUARD_ROTATE,
 };
 
 use crate::entry::{Key, hash};
@@ -181,9 +181,11 @@ impl Streamed for Node {
         let listed = spec
             .and_then(|spec| spec.pod_cidrs.clone())
             .filter(|cidrs| !cidrs.is_empty());
-        let annotations = WIREGUARD_KEYS
-            .into_iter()
-            .chain([WIREGUARD_ROTATE, WIREGUARD_POD_RANGES]);
+        let annotations = WIREGUARD_KEYS.into_iter().chain([
+            WIREGUARD_ROTATE,
+            WIREGUARD_POD_RANGES,
+            SNAT_ADDRESSES,
+        ]);
         let annotation = |key| self.annotations().get(key).map(cut);
         let node = v1::Node {
             addresses: ips(addresses

@@ -76,5 +76,5 @@ pub use maintenance::reconnect::reconnect_udp_sockets;
 pub use maintenance::traffic::{MeteredConnection, TrafficMeter, TrafficReading};
 pub use skep_abi::{
     BackendKey, Be16, FlowEvent, FlowVerdict, FlowWatch, Metric, OVERLAY_VNI, SNAP_LEN_MAX,
-    TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX,
+    SNAT_ADDRS_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX,
 };

@@ -5,6 +5,27 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
+/// SNAT addresses take at most one in 2⁴ addresses of a pod CIDR.
+const SNAT_SHARE_BITS: u8 = 4;
+
+/// The end of a pod CIDR that is reserved for `count` SNAT addresses, or for fewer if the CIDR is
+/// small (ADR 375).
+pub(crate) fn snat_reserve(range: IpNet, count: u8) -> Option<IpNet> {
+    let host_bits = range.max_prefix_len() - range.prefix_len();
+    let bits = (count.checked_ilog2()? as u8).min(host_bits.checked_sub(SNAT_SHARE_BITS)?);
+    let reserve = IpNet::new(range.broadcast(), range.max_prefix_len() - bits).ok()?;
+    Some(reserve.trunc())
+}
+
+/// The largest prefix at the end of a reserve in which no pod has an address. A pod may be older
+/// than the reserve.
+pub(crate) fn free_end(reserve: IpNet, taken: &[IpAddr]) -> Option<IpNet> {
+    (reserve.prefix_len()..=reserve.max_prefix_len())
+        .filter_map(|len| IpNet::new(reserve.broadcast(), len).ok())
+        .map(|prefix| prefix.trunc())
+        .find(|prefix| !taken.iter().any(|address| prefix.contains(address)))
+}
+
 /// The node's pod CIDRs: one, or one of each family. A pod gets an address from each.
 #[derive(Debug)]
 pub(crate) struct Pools {
@@ -24,6 +45,14 @@ impl Pools {
                 .iter()
                 .map(|&range| Pool::new(range, &taken, last_allocated))
                 .collect(),
+        }
+    }
+
+    /// Allocates no address of these prefixes, each of which is the end of a range.
+    pub(crate) fn reserve(&mut self, reserves: &[IpNet]) {
+        for pool in &mut self.pools {
+            let reserve = reserves.iter().find(|it| pool.range.contains(*it));
+            pool.reserved_from = reserve.map(|it| number(it.network()));
         }
     }
 
@@ -74,6 +103,8 @@ struct Pool {
     range: IpNet,
     taken: BTreeSet<u128>,
     last_allocated: Option<u128>,
+    /// The first address of the reserve at the end of the range.
+    reserved_from: Option<u128>,
 }
 
 impl Pool {
@@ -84,6 +115,7 @@ impl Pool {
             range,
             taken,
             last_allocated: last_allocated.iter().find(own).copied().map(number),
+            reserved_from: None,
         }
     }
 
@@ -119,7 +151,11 @@ impl Pool {
         if self.range.max_prefix_len() - self.range.prefix_len() < 2 {
             return (first, last);
         }
-        (first + 1, if is_v4 { last - 1 } else { last })
+
+        match self.reserved_from {
+            Some(reserved) => (first + 1, reserved - 1),
+            None => (first + 1, if is_v4 { last - 1 } else { last }),
+        }
     }
 
     fn address(&self, number: u128) -> IpAddr {
@@ -205,6 +241,35 @@ mod tests {
             (six.allocate().unwrap(), six.allocate().unwrap()),
             (vec![ip("fd00::5")], vec![ip("fd00::6")])
         );
+    }
+
+    #[test]
+    fn snat_addresses_take_the_end_of_a_range_and_little_of_a_small_one() {
+        let reserve = |range: &str, count| {
+            snat_reserve(range.parse().unwrap(), count).map_or(String::new(), |it| it.to_string())
+        };
+        assert_eq!(reserve("10.0.0.0/24", 4), "10.0.0.252/30");
+        assert_eq!(reserve("fd00::/112", 4), "fd00::fffc/126");
+        assert_eq!(reserve("10.0.0.0/28", 4), "10.0.0.15/32");
+        assert_eq!(reserve("10.0.0.0/29", 4), "");
+        assert_eq!(reserve("10.0.0.0/24", 0), "");
+    }
+
+    #[test]
+    fn no_new_pod_gets_a_snat_address_and_an_older_one_keeps_its_own() {
+        let range = "10.0.0.0/24".parse().unwrap();
+        let reserve = snat_reserve(range, 4).unwrap();
+        let older = [ip("10.0.0.253")];
+        let mut pools = Pools::new(&[range], older, &older);
+        pools.reserve(&[reserve]);
+
+        let all: Vec<_> = std::iter::from_fn(|| pools.allocate().ok())
+            .flatten()
+            .collect();
+        assert_eq!((all.len(), all[250]), (251, ip("10.0.0.251")));
+        assert_eq!(free_end(reserve, &all), Some(reserve));
+        assert_eq!(free_end(reserve, &older), "10.0.0.254/31".parse().ok());
+        assert_eq!(free_end(reserve, &[ip("10.0.0.255")]), None);
     }
 
     proptest! {

@@ -55,7 +55,7 @@ pub use install::Install;
 pub use lease::{Attachment, AttachmentKey, PortMapping};
 pub use loopback::{add_loopback_address, remove_loopback_address};
 pub use mac::{Mac, ParseMacError};
-pub use network::{Endpoints, Network, OpenError, Options};
+pub use network::{Endpoints, Network, OpenError, Options, SNAT_ADDRESSES_DEFAULT};
 pub use overlay::{OVERHEAD_V4, OVERHEAD_V6, OVERLAY, ensure_overlay, remove_overlay};
 pub use plugin::{LOOPBACK, PLUGIN, is_plugin, plugin_main};
 pub use pod_interface::{HOST_PREFIX, remove_pod_interfaces};

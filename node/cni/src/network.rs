@@ -14,12 +14,16 @@ use tokio::sync::{Mutex, watch};
 use crate::bandwidth::Bandwidth;
 use crate::cni;
 use crate::interface::{GsoMax, Interface, Interfaces, Pair};
-use crate::ipam::Pools;
+use crate::ipam::{Pools, free_end, snat_reserve};
 use crate::lease::{Attachment, AttachmentKey, Leases, PortMapping};
 use crate::mac::Mac;
 use crate::netns::Netns;
 use crate::pod_interface::{self, HOST_PREFIX, attach_pod_end, host_ifname};
 use crate::sysctl;
+
+/// The default of [`Options::snat_addresses`]. With the node's own address, their ports suffice for
+/// a connection table of the default size.
+pub const SNAT_ADDRESSES_DEFAULT: u8 = 4;
 
 /// The default MTU of Ethernet.
 const MTU_DEFAULT: u32 = 1500;
@@ -29,6 +33,8 @@ const MTU_DEFAULT: u32 = 1500;
 pub struct Options {
     /// The node's pod CIDRs: one, or one of each family.
     pub pod_cidrs: Vec<IpNet>,
+    /// How many addresses at the end of each pod CIDR are kept for SNAT: 0 or a power of two.
+    pub snat_addresses: u8,
     /// The node's own addresses towards pods and other nodes: at most one of each family.
     pub node_ips: Vec<IpAddr>,
     /// The node's interface to other nodes.
@@ -99,6 +105,8 @@ pub struct Network {
     pub(crate) node: Netns,
     pub(crate) interfaces: Interfaces,
     pub(crate) node_ips: Vec<IpAddr>,
+    /// The ends of the pod CIDRs from which no new pod gets an address.
+    snat_reserves: Vec<IpNet>,
     mtu: u32,
     gso: GsoMax,
     /// Cleared once the kernel has refused netkit.
@@ -166,7 +174,13 @@ impl Network {
         let taken = leases
             .iter()
             .flat_map(|lease| lease.addresses.iter().copied());
-        let pools = Pools::new(&options.pod_cidrs, taken, &last);
+        let snat_reserves: Vec<_> = options
+            .pod_cidrs
+            .iter()
+            .filter_map(|range| snat_reserve(*range, options.snat_addresses))
+            .collect();
+        let mut pools = Pools::new(&options.pod_cidrs, taken, &last);
+        pools.reserve(&snat_reserves);
 
         let (sender, published) = watch::channel(Vec::new());
         let state = State {
@@ -180,6 +194,7 @@ impl Network {
             node,
             interfaces,
             node_ips: options.node_ips,
+            snat_reserves,
             mtu,
             gso,
             netkit: AtomicBool::new(options.netkit),
@@ -203,6 +218,22 @@ impl Network {
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Vec<Attachment>> {
         self.published.clone()
+    }
+
+    /// The addresses that no pod has or will get, so that the node can use them for SNAT. They can
+    /// become more when an attachment is removed.
+    #[must_use]
+    pub fn snat_prefixes(&self) -> Vec<IpNet> {
+        let taken: Vec<IpAddr> = self
+            .published
+            .borrow()
+            .iter()
+            .flat_map(|attachment| attachment.addresses.iter().copied())
+            .collect();
+        self.snat_reserves
+            .iter()
+            .filter_map(|reserve| free_end(*reserve, &taken))
+            .collect()
     }
 
     /// The MTU of the pods' interfaces.

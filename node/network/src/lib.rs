@@ -62,6 +62,7 @@ mod settings;
 mod sizes;
 mod sleep;
 mod sleepers;
+mod snat;
 mod socket;
 mod stale;
 mod traffic;

@@ -222,6 +222,7 @@ fn start_routing(wiring: &mut Wiring<'_>) -> Result<()> {
             Arc::clone(&datapath),
             Arc::clone(&network),
             encryptor,
+            client.clone(),
         );
         routing.run(nodes.items(), stop)
     });

@@ -46,6 +46,7 @@ fn write_allocators(
     pod_cidrs: &[IpNet],
 ) -> Result<(), Error> {
     let pods = inspector.endpoints()?;
+    let snat_addrs_len = inspector.config()?.snat_addrs_len;
     let pod_ips = pod_cidrs.iter().map(|range| {
         let used = pods
             .iter()
@@ -54,6 +55,12 @@ fn write_allocators(
         // Unlike for IPv4, `hosts` includes the network address, which no pod gets.
         let size = range.hosts().size_hint().0
             - usize::from(range.addr().is_ipv6() && range.prefix_len() < 127);
+        // The last SNAT address of IPv4 is the broadcast address, which `hosts` leaves out.
+        let reserved = match range {
+            IpNet::V4(_) => snat_addrs_len[0].saturating_sub(1),
+            IpNet::V6(_) => snat_addrs_len[1],
+        };
+        let size = size.saturating_sub(reserved as usize);
         (
             if range.addr().is_ipv4() {
                 "pod_ipv4"

@@ -228,6 +228,7 @@ impl Options {
     pub(crate) fn pod_network(&self) -> skep_cni::Options {
         skep_cni::Options {
             pod_cidrs: self.pod_cidrs.clone(),
+            snat_addresses: self.settings.snat_addresses,
             node_ips: self.node_ips.clone(),
             interface: self.interfaces.first().cloned(),
             lease_file: self.state_dir.join("cni/leases.json"),

@@ -7,18 +7,21 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
+use kube::{Api, ResourceExt as _};
 use skep_bpf::Datapath;
 use skep_cni::{Network, WireGuard, ensure_overlay, remove_overlay, remove_wireguard};
 use skep_netmodel::{Hop, Nodes, RouteSpec, plan_mixed_routing};
 use skep_netstream::{Item, Mark};
+use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::encryption::Encryptor;
 use crate::inputs::{Inputs, Listing, Update};
 use crate::options::Options;
+use crate::snat;
 
 /// The interval of checks while WireGuard awaits a handshake, and their number after a change.
 /// Later it is checked once in that many intervals, so a dead node causes little work.
@@ -87,6 +90,8 @@ enum Input {
     Item(Item),
     /// Routes may be missing in the kernel.
     Loss,
+    /// A pod was attached or removed.
+    Pods,
     Tick,
 }
 
@@ -96,7 +101,10 @@ pub(crate) struct Routing {
     datapath: Arc<Datapath>,
     network: Arc<Network>,
     encryptor: Encryptor,
+    api: Api<Node>,
     nodes: Nodes,
+    /// The addresses that were free for SNAT at the last write.
+    snat_prefixes: Vec<IpNet>,
     /// The problems of the last plan, which are not logged again.
     problems: Vec<String>,
     /// The number of pod CIDRs that the last write left to routers.
@@ -111,12 +119,15 @@ impl Routing {
         datapath: Arc<Datapath>,
         network: Arc<Network>,
         encryptor: Encryptor,
+        client: kube::Client,
     ) -> Self {
         Routing {
             options,
             datapath,
             network,
             encryptor,
+            api: Api::all(client),
+            snat_prefixes: Vec::new(),
             problems: Vec::new(),
             indirect: 0,
             nodes: Nodes::new(),
@@ -142,8 +153,9 @@ impl Routing {
                 .boxed()
         };
         let ticks = (self.options.is_encrypted()).then(tick);
+        let pods = WatchStream::from_changes(self.network.subscribe()).map(|_| Input::Pods);
         let mut inputs = Inputs::new(
-            [nodes.map(Input::Item).boxed(), losses]
+            [nodes.map(Input::Item).boxed(), losses, pods.boxed()]
                 .into_iter()
                 .chain(ticks),
         );
@@ -163,6 +175,7 @@ impl Routing {
                         }
                     }
                     Input::Item(Item::End(mark)) => unwritten = Some(mark),
+                    Input::Pods => changed |= self.network.snat_prefixes() != self.snat_prefixes,
                     Input::Tick => {
                         quiet_ticks = quiet_ticks.wrapping_add(1);
                         changed |= quiet_ticks.is_multiple_of(IDLE_TICKS)
@@ -213,7 +226,7 @@ impl Routing {
         changed
     }
 
-    /// Returns `false` if the kernel refused a route, or if the node's keys were not published.
+    /// Returns `false` if the kernel refused a route, or if the Node could not be annotated.
     async fn write(&mut self) -> Result<bool> {
         let options = &self.options;
         let own = self.nodes.get(&self.options.name);
@@ -254,12 +267,17 @@ impl Routing {
         }
         self.problems = spec.problems;
 
+        self.snat_prefixes = self.network.snat_prefixes();
+        snat::retain_free(&mut spec.snat, own, &self.snat_prefixes);
+
         // The programs come first. From then on they keep packets to a node's pods inside the
         // cluster.
         let datapath = Arc::clone(&self.datapath);
-        let remotes = spec.remotes;
-        let prefixes =
-            tokio::task::spawn_blocking(move || datapath.sync_remotes(&remotes)).await??;
+        let sync = move || {
+            datapath.sync_snat_addresses(&spec.snat)?;
+            datapath.sync_remotes(&spec.remotes)
+        };
+        let prefixes = tokio::task::spawn_blocking(sync).await??;
         let applied = self
             .network
             .sync_routes(&spec.routes, skep_bpf::OVERLAY_VNI)
@@ -298,6 +316,13 @@ impl Routing {
                 "failed to publish the node's WireGuard keys; retrying"
             );
         }
-        Ok(applied.refused.is_empty() && published.is_ok())
+        let snat_published = snat::publish(&self.api, own, &self.snat_prefixes).await;
+        if let Err(error) = &snat_published {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to publish the node's SNAT addresses; retrying"
+            );
+        }
+        Ok(applied.refused.is_empty() && published.is_ok() && snat_published.is_ok())
     }
 }

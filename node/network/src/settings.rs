@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use clap::{Arg, Command};
 use ipnet::IpNet;
+use skep_bpf::SNAT_ADDRS_MAX;
 use skep_bpf::{MapSizes, TUNNEL_PORT, Timeouts, Xdp};
+use skep_cni::SNAT_ADDRESSES_DEFAULT;
 use skep_dns::{Name, Stub};
 use skep_flags::{duration, ports};
 use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation};
@@ -74,6 +76,10 @@ pub struct NetworkSettings {
     /// [default: 1024-65535].
     #[arg(long, value_name = "FIRST-LAST", value_parser = ports::<1024>)]
     pub snat_port_range: Option<RangeInclusive<u16>>,
+    /// Addresses at the end of each pod CIDR that no pod gets. The node forwards connections from
+    /// them when its own address has no more ports towards a backend. 0, or a power of two up to 64.
+    #[arg(long, default_value_t = SNAT_ADDRESSES_DEFAULT, value_name = "N", value_parser = snat_addresses)]
+    pub snat_addresses: u8,
     /// Give new pods netkit interfaces instead of veths, if the kernel has them.
     #[arg(long)]
     pub netkit: bool,
@@ -336,6 +342,12 @@ fn conntrack_timeouts(text: &str) -> Result<Timeouts, ParseError> {
             .map_err(|error| ParseError::Timeout(error.into()))?;
     }
     Ok(timeouts)
+}
+
+fn snat_addresses(text: &str) -> Result<u8, ParseError> {
+    let is_valid = |count: &u8| count.count_ones() <= 1 && u32::from(*count) <= SNAT_ADDRS_MAX;
+    let count = text.parse().ok().filter(is_valid);
+    count.ok_or(ParseError::Expected("0, 1, 2, 4, 8, 16, 32 or 64"))
 }
 
 fn ttl_s(text: &str) -> Result<u32, ParseError> {

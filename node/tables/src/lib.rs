@@ -54,7 +54,7 @@ pub use policy_rows::{
 };
 pub use range::{Range, Ranges};
 pub use raw::{MapDump, RawEntry};
-pub use remote::{RemoteDump, RemotePlan, plan_remotes};
+pub use remote::{RemoteDump, RemotePlan, plan_remotes, prefix_key};
 pub use restore::Dump;
 pub use service_map::{Order, fallback_keys};
 pub use show::{MapEntry, Show, client};

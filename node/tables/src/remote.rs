@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::IpNet;
 use skep_abi::{IPCACHE, Ip, PrefixKey, Remote, RemoteFlags};
 use skep_netmodel::{RemoteKind, RemoteSpec};
 
@@ -60,7 +61,7 @@ pub fn plan_remotes(specs: &[RemoteSpec], dump: &RemoteDump) -> Result<RemotePla
                 id
             }
         };
-        wanted.insert(key_of(spec), row_of(spec, id));
+        wanted.insert(prefix_key(&spec.prefix), row_of(spec, id));
     }
 
     let current: BTreeMap<PrefixKey, Remote> = dump.remotes.iter().copied().collect();
@@ -86,10 +87,11 @@ pub fn plan_remotes(specs: &[RemoteSpec], dump: &RemoteDump) -> Result<RemotePla
     Ok(plan)
 }
 
-fn key_of(spec: &RemoteSpec) -> PrefixKey {
+/// The key of a prefix in `IPCACHE` or `SNAT_ADDRS`.
+pub fn prefix_key(prefix: &IpNet) -> PrefixKey {
     PrefixKey {
-        bits: prefix_bits(&spec.prefix),
-        addr: spec.prefix.network().into(),
+        bits: prefix_bits(prefix),
+        addr: prefix.network().into(),
     }
 }
 

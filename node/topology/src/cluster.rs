@@ -44,6 +44,8 @@ pub struct Setup {
     pub netkit: bool,
     /// Source ports for masquerading; `None` for the default.
     pub ports: Option<std::ops::RangeInclusive<u16>>,
+    /// SNAT addresses of each node and family.
+    pub snat_addresses: u8,
     /// Changes other settings of each datapath.
     pub tune: fn(&mut Options),
     /// Annotations of each node's first pod.
@@ -168,6 +170,7 @@ impl Default for Setup {
             xdp: Xdp::default(),
             netkit: false,
             ports: None,
+            snat_addresses: 0,
             tune: |_| {},
             annotations: Vec::new(),
         }
@@ -238,6 +241,7 @@ impl Cluster {
         for node in &mut nodes {
             let spec = plan_routing(&specs, &node.spec.name, setup.routing, &setup.listed);
             anyhow::ensure!(spec.problems.is_empty(), "{:?}", spec.problems);
+            node.datapath().sync_snat_addresses(&spec.snat)?;
             node.datapath().sync_remotes(&spec.remotes)?;
             let applied = runtime.block_on(node.network.sync_routes(&spec.routes, OVERLAY_VNI))?;
             anyhow::ensure!(applied.refused.is_empty(), "{:?}", applied.refused);
@@ -408,6 +412,7 @@ impl Member {
 
         let cni = skep_cni::Options {
             pod_cidrs: spec.pod_cidrs.clone(),
+            snat_addresses: setup.snat_addresses,
             node_ips: spec.addresses.clone(),
             interface: Some(INTERFACE.to_owned()),
             lease_file: dir.join(&name).join("leases.json"),
@@ -419,6 +424,7 @@ impl Member {
 
         let endpoints: Arc<dyn Endpoints> = Arc::clone(&shared) as _;
         let network = Arc::new(runtime.block_on(Network::open(cni.clone(), endpoints))?);
+        spec.snat_prefixes = network.snat_prefixes();
         // The default rate limit would drop ICMP errors that a test waits for.
         write_sysctl(&netns, "net/ipv4/icmp_ratelimit", "0")?;
         write_sysctl(&netns, "net/ipv6/icmp/ratelimit", "0")?;

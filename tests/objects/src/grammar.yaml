@@ -105,7 +105,7 @@ annotations:
   - {kinds: [Node], prefix: ingress.skep.io/, groups: [{proxy: <any>, sockets: <any>}]}
   - kinds: [Node, Namespace]
     prefix: network.skep.io/
-    groups: [{wireguard-key-0: <any>, wireguard-key-1: <any>, wireguard-rotate: <any>, wireguard-pod-ranges: <ranges>, has-policies: <any>}]
+    groups: [{wireguard-key-0: <any>, wireguard-key-1: <any>, wireguard-rotate: <any>, wireguard-pod-ranges: <ranges>, snat-addresses: <ranges>, has-policies: <any>}]
   - kinds: [Lease, ConfigMap]
     prefix: ""
     groups:

@@ -75,6 +75,7 @@
     network.skep.io/has-policies: ["Namespace, as sent to nodes", "Marks a namespace to which policies apply."]
     network.skep.io/on-other-node: ["Pod, as sent to nodes", "Marks a pod of another node."]
     network.skep.io/report: ["Lease", "The revisions that a server's nodes have applied."]
+    network.skep.io/snat-addresses: ["Node", "The prefixes of its pod CIDRs from which it forwards when its own address has no more ports."]
     network.skep.io/wireguard-key-0: ["Node", "The public key in the first slot."]
     network.skep.io/wireguard-key-1: ["Node", "The public key in the second slot."]
     network.skep.io/wireguard-pod-ranges: ["Node, as sent to nodes", "The cluster's pod CIDRs."]

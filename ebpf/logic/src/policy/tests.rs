@@ -61,6 +61,8 @@ impl Policies for Node {
         0
     }
 
+    fn resolve_snat_addr(&self, _: &mut Search) {}
+
     fn block(&self, search: &Search) -> u32 {
         if search.block.key.addr == Ip::from(A) {
             70

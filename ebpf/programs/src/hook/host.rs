@@ -25,7 +25,7 @@ use crate::slow_path::fragment::hold_fragment;
 use crate::slow_path::split::{needs_split, split_packet};
 use crate::step::{Step, drop_if};
 use crate::table::address::{
-    find_egress, find_endpoint, is_host_local, is_secondary, remote_flags,
+    find_egress, find_endpoint, is_host_local, is_secondary, is_snat_addr, remote_flags,
 };
 use crate::table::conntrack::may_be_tracked;
 
@@ -164,6 +164,11 @@ fn leave_to_stack(skb: Skb, cx: &mut Context) -> Step {
             masquerade::track_host_flow(cx, SourceTrust::MayBeForged);
         }
         return Ok(());
+    }
+
+    // No interface has the address, so the stack would not reset a connection that is gone.
+    if is_snat_addr(&cx.ip.dst) {
+        return service::refuse(cx, Decision::ClosedPort, skb.len());
     }
 
     classify::guard_transit(cx)?;

@@ -41,6 +41,19 @@ pub fn is_host_local(addr: &Ip) -> bool {
     NODE_ADDRS.contains(*addr)
 }
 
+/// Whether an address is one of the node's SNAT addresses.
+#[global]
+pub fn is_snat_addr(addr: &Ip) -> bool {
+    let block = config().and_then(|config| config.snat_block(addr.is_v4()));
+    block.is_some_and(|(first, host_bits)| {
+        let [a, b, c, d] = addr.words();
+        // The last byte is the highest of its word.
+        let d = d & !(u32::from(host_bits) << 24);
+        let first = first.words();
+        d == first[3] && c == first[2] && b == first[1] && a == first[0]
+    })
+}
+
 /// The cluster's prefix that an address is in; `None` if it is outside the cluster. Unlike a hash
 /// map, a trie keeps a replaced node until the programs that may read it have ended.
 #[inline(always)]

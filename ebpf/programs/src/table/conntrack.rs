@@ -10,7 +10,7 @@ use skep_abi::{
 };
 use skep_global::global;
 use skep_logic::{
-    Flow, ReuseCost, advance, exhausted_owner, is_closed, is_tentative, note_ack, ticks_left,
+    Flow, ReuseCost, advance, copy, exhausted_owner, is_closed, is_tentative, note_ack, ticks_left,
     verdict_stamp,
 };
 
@@ -373,6 +373,23 @@ fn take_row(number: u32, new: &CtRow, conn: &mut Connection, generation: u32) ->
     });
     account(&conn.entry, new.status.flags, 1);
     true
+}
+
+/// Changes the translated source address of a connection that is claimed, and has no key yet.
+#[global]
+pub fn set_source(conn: &mut Connection, addr: &Ip) {
+    let to = &mut conn.entry.to;
+    let Some(old) = pair(to) else { return };
+    copy(&mut to.src, addr);
+
+    // The claim has counted the connection for its former addresses.
+    if let Some(new) = pair(to) {
+        // SAFETY: both pointers are valid.
+        unsafe {
+            atomic_add(new, 1);
+            atomic_add(old, -1);
+        }
+    }
 }
 
 /// Adds the key for replies, which reserves the source port of `conn`.

@@ -7,11 +7,11 @@ use skep_abi::{
     Tuple,
 };
 use skep_global::global;
-use skep_logic::{Policies, Search, Verdict, allows, evaluate_direction};
+use skep_logic::{Policies, Search, Verdict, allows, copy, evaluate_direction};
 
 use crate::kernel::coarse_ns;
 use crate::maps::{
-    BLOCKS, IDENTITIES, POLICY, POLICY_HITS, POLICY_VERSION, RESOLVED, SealedMap as _,
+    BLOCKS, IDENTITIES, POLICY, POLICY_HITS, POLICY_VERSION, RESOLVED, SNAT_ADDRS, SealedMap as _,
 };
 use crate::table::address::{is_node, remote_flags};
 
@@ -44,6 +44,11 @@ impl Policies for Rules {
             RemoteFlags::NODE if !is_node(addr) => PEER_OTHER_NODES,
             _ => 0,
         }
+    }
+
+    #[inline(always)]
+    fn resolve_snat_addr(&self, search: &mut Search) {
+        resolve_snat_addr(search);
     }
 
     #[inline(always)]
@@ -101,6 +106,14 @@ fn policy_direction(tuple: &Tuple, as_sent: bool, search: &mut Search) -> Verdic
 #[global]
 fn policy_allows(search: &mut Search, own: &Ip, other: &Ip) -> bool {
     allows(&Rules, search, own, other)
+}
+
+#[global]
+fn resolve_snat_addr(search: &mut Search) {
+    let addr = &mut search.block.key.addr;
+    if let Some(node) = SNAT_ADDRS.get(&Key::new(128, *addr)) {
+        copy(addr, node);
+    }
 }
 
 #[global]

@@ -186,6 +186,13 @@ fn write_config(
         node_v6: first(&options.addresses, false),
         secondary_interfaces: current.secondary_interfaces,
         pod_cidrs: current.pod_cidrs,
+        snat_addrs: current.snat_addrs,
+        // Another CNI may give any address to a pod.
+        snat_addrs_len: if options.foreign_pods {
+            [0; 2]
+        } else {
+            current.snat_addrs_len
+        },
         route_mtu_min: current.route_mtu_min,
         ct_rows: MappedRows::open(&inspector.pins, &CONNTRACK, false)?.len(),
         ct_timeouts: options.timeouts.0,

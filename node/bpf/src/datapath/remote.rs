@@ -1,10 +1,14 @@
 //! The IP cache: maps cluster prefixes to nodes.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use skep_abi::{CONFIG, Config, IPCACHE, Ip, NAME_NODE, NAMES, Name, NameKey, PrefixKey};
-use skep_netmodel::{RemoteKind, RemoteSpec};
-use skep_tables::{Difference, RemoteDump, Show as _, plan_remotes};
+use skep_abi::{
+    CONFIG, Config, IPCACHE, Ip, NAME_NODE, NAMES, Name, NameKey, PrefixKey, SNAT_ADDRS,
+    SNAT_ADDRS_MAX,
+};
+use skep_netmodel::{RemoteKind, RemoteSpec, SnatSpec};
+use skep_tables::{Difference, RemoteDump, Show as _, plan_remotes, prefix_key};
 
 use crate::datapath::Datapath;
 use crate::error::Error;
@@ -26,6 +30,35 @@ impl Datapath {
         })?;
         self.complete(TableSet::Remotes)?;
         Ok(ops)
+    }
+
+    /// Replaces the SNAT addresses of all nodes. This node forwards from those that stand for its
+    /// own address, so no pod may have one of them.
+    ///
+    /// # Errors
+    /// The map is full and cannot grow, or a write fails. The call can be repeated.
+    pub fn sync_snat_addresses(&self, specs: &[SnatSpec]) -> Result<(), Error> {
+        let entry = |spec: &SnatSpec| (prefix_key(&spec.prefix), Ip::from(spec.node));
+        let wanted: BTreeMap<_, _> = specs.iter().map(entry).collect();
+
+        self.with_growth(|state, inspector| {
+            let table = &inspector.maps[SNAT_ADDRS];
+            let current: BTreeMap<_, _> = table.dump()?.into_iter().collect();
+            for key in current.keys().filter(|key| !wanted.contains_key(key)) {
+                table.delete(key)?;
+            }
+            for (key, node) in &wanted {
+                if current.get(key) != Some(node) {
+                    table.put(key, node)?;
+                }
+            }
+
+            let config = &mut state.config;
+            let own = [config.node_v4, config.node_v6].map(|node| snat_block(&wanted, node));
+            config.snat_addrs = own.map(|(first, _)| first);
+            config.snat_addrs_len = own.map(|(_, len)| len);
+            inspector.maps[CONFIG].put(&0, config)
+        })
     }
 
     /// Prefixes of the cluster that differ from those of the last [`Datapath::sync_remotes`].
@@ -138,4 +171,13 @@ fn own_pod_cidrs(config: &Config, specs: &[RemoteSpec]) -> [[Ip; 2]; 2] {
         cidrs[usize::from(spec.prefix.addr().is_ipv6())] = [spec.prefix.network().into(), mask];
     }
     cidrs
+}
+
+/// The first SNAT address that stands for a node's address, and their number.
+fn snat_block(entries: &BTreeMap<PrefixKey, Ip>, node: Ip) -> (Ip, u32) {
+    let Some((key, _)) = entries.iter().find(|(_, other)| **other == node) else {
+        return (Ip::NONE, 0);
+    };
+    let host_bits = (128 - key.bits).min(SNAT_ADDRS_MAX.ilog2());
+    (key.addr, 1 << host_bits)
 }

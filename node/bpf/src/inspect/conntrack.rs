@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
-    Be16, CONNTRACK, CT_COUNTS, CT_INDEX, CT_TICK_BITS, CtEntry, CtEntryFlags, CtRow,
-    CtStatusFlags, CtVerdict, NAME_SERVICE, Tuple, ZONE_NODE,
+    Be16, CONNTRACK, CT_COUNTS, CT_INDEX, CT_TICK_BITS, CtEntry, CtEntryFlags, CtKind, CtRow,
+    CtStatusFlags, CtVerdict, Ip, NAME_SERVICE, RemoteFlags, Tuple, ZONE_NODE,
 };
 use skep_logic::ticks_left;
 
@@ -57,7 +57,7 @@ pub struct SnatPorts {
     pub proto: u8,
     /// Ports in use.
     pub used: u32,
-    /// Ports in the range.
+    /// Ports in the range, at all addresses that the node may use for this destination.
     pub max: u32,
 }
 
@@ -185,25 +185,39 @@ impl Inspector {
         let config = self.config()?;
         let range = config.nat_port_min..=config.nat_port_max;
         let mut used = HashMap::<_, u32>::new();
-        self.visit_connections(|row, CtEntry { to, .. }, _| {
+        self.visit_connections(|row, CtEntry { to, kind, .. }, _| {
             // A flow that keeps its client's address shares no ports with others.
-            if to.src != row.original.src && range.contains(&to.src_port.get()) {
-                let destination = Tuple {
-                    src_port: Be16::new(0),
-                    ..*to
-                };
-                *used.entry(destination).or_default() += 1;
+            if to.src == row.original.src || !range.contains(&to.src_port.get()) {
+                return;
             }
+            // A Service's connections to a backend share the ports of all their source addresses.
+            let src = if *kind == CtKind::SERVICE {
+                Ip::NONE
+            } else {
+                to.src
+            };
+            let destination = Tuple {
+                src,
+                src_port: Be16::new(0),
+                ..*to
+            };
+            *used.entry(destination).or_default() += 1;
         })?;
 
-        let max = range.len() as u32;
-        let row = |(to, used): (Tuple, _)| SnatPorts {
-            destination: SocketAddr::new(to.dst.into(), to.dst_port.get()),
-            proto: to.proto,
-            used,
-            max,
-        };
-        let mut all: Vec<_> = used.into_iter().map(row).collect();
+        let in_cluster = RemoteFlags::PODS | RemoteFlags::NODE;
+        let mut all = Vec::new();
+        for (to, used) in used {
+            let mut addresses = 1;
+            if to.src.is_none() && self.maps.remote_flags(to.dst)?.intersects(in_cluster) {
+                addresses += config.snat_addrs_len[usize::from(!to.dst.is_v4())];
+            }
+            all.push(SnatPorts {
+                destination: SocketAddr::new(to.dst.into(), to.dst_port.get()),
+                proto: to.proto,
+                used,
+                max: addresses * range.len() as u32,
+            });
+        }
         all.sort_by(|a, b| {
             b.pressure()
                 .total_cmp(&a.pressure())

@@ -8,7 +8,7 @@ use skep_abi::{
     ENDPOINTS, EndpointFlags, IDENTITIES, Ip, Metric, NAME_POLICY, NAMES, NODE_ADDRS, NODE_OWN,
     NameKey, PEER_ANY_POD, PEER_ANYONE, PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY, POLICY_AUDIT,
     POLICY_BITS, POLICY_EGRESS, POLICY_HITS, POLICY_INGRESS, PolicyKey, PolicyPrefix, PolicyRow,
-    PolicyRule, RemoteFlags, SUBJECT_NODE,
+    PolicyRule, PrefixKey, RemoteFlags, SNAT_ADDRS, SUBJECT_NODE,
 };
 use skep_netmodel::{PolicyState, ServiceSpec};
 use skep_tables::{
@@ -139,6 +139,13 @@ impl Inspector {
             (pod.identity, pod.namespace)
         };
 
+        let peer = maps[IDENTITIES].get_at(&addr, version)?;
+        // A sender's SNAT address stands for its node.
+        let addr = match maps[SNAT_ADDRS].get(&PrefixKey { bits: 128, addr })? {
+            Some(node) if peer.identity == 0 && direction & POLICY_EGRESS == 0 => node,
+            _ => addr,
+        };
+
         let block = |owner| {
             maps[BLOCKS].get_at(
                 &BlockPrefix {
@@ -149,7 +156,6 @@ impl Inspector {
             )
         };
 
-        let peer = maps[IDENTITIES].get_at(&addr, version)?;
         let mut peers = BTreeSet::from([
             PEER_ANYONE,
             peer.namespace,

@@ -92,6 +92,7 @@ impl Daemon {
                 "10.99.0.0/28".parse().unwrap(),
                 "fd00:99::/64".parse().unwrap(),
             ],
+            snat_addresses: 0,
             node_ips: vec![NODE_IP.parse().unwrap()],
             interface: Some("uplink".to_owned()),
             lease_file: place.state_dir.join("cni/leases.json"),

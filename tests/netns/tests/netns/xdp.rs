@@ -17,6 +17,7 @@ use skep_testkit::packet::{Ends, Packets};
 
 use crate::mtu::{learns, unfragmented};
 use crate::policy::rises;
+use crate::port_capacity::{overflow, scarce};
 use crate::route_mtu::Routes;
 use crate::sizes::is_echoed;
 
@@ -28,10 +29,14 @@ const REDIRECT: i32 = 7;
 
 /// A cluster whose first node uses XDP.
 fn cluster() -> Cluster {
+    cluster_with(Setup::default())
+}
+
+fn cluster_with(setup: Setup) -> Cluster {
     let cluster = Cluster::new(&Setup {
         pods: 2,
         xdp: Xdp::Native,
-        ..Setup::default()
+        ..setup
     });
     // A veth only sends from XDP if its peer has an XDP program too. GRO on the peer is not enough
     // on Linux 6.12. The program stays until its interface is deleted.
@@ -42,7 +47,10 @@ fn cluster() -> Cluster {
 
 /// As [`cluster`], with hosts that compute checksums themselves, as on a real network.
 pub(crate) fn wired() -> Cluster {
-    let cluster = cluster();
+    wire(cluster())
+}
+
+fn wire(cluster: Cluster) -> Cluster {
     for netns in [&cluster.outside, &cluster.nodes[1].netns] {
         set_offload(netns, INTERFACE, Offload::Checksums, false);
     }
@@ -347,4 +355,20 @@ fn a_syn_is_balanced_from_an_xdp_context() {
         }
     }
     assert_eq!(reached, backends.map(|addresses| addresses[0]).into());
+}
+
+#[test]
+fn connections_from_snat_addresses_are_forwarded_in_both_directions() {
+    let cluster = wire(cluster_with(scarce()));
+    let node = &cluster.nodes[0];
+    serve(&cluster, |family| {
+        vec![backend(cluster.pod(1, 0).addresses[family], POD_PORT)]
+    });
+
+    for address in &node.spec.addresses {
+        let [_, mut stream] = overflow(&cluster, SocketAddr::new(*address, PORT));
+        let talk = || (0..100).for_each(|_| there_and_back(&mut stream, 1));
+        let ((), forwarded) = moved(node, Metric::XdpForward, talk);
+        assert!(forwarded > 150, "{forwarded}");
+    }
 }

@@ -1,9 +1,11 @@
-//! Allocates the source port of a translated connection (ADR 222, 374).
+//! Allocates the source port of a translated connection, and its SNAT address (ADR 222, 374, 375).
 
-use skep_abi::{ConfigFlags, CtEntryFlags, CtKind, Metric, PROTO_TCP, PROTO_UDP, Tuple};
+use skep_abi::{
+    ConfigFlags, CtEntryFlags, CtKind, Metric, PROTO_TCP, PROTO_UDP, RemoteFlags, Tuple,
+};
 use skep_global::global;
 use skep_logic::{
-    PORT_TRIES, PortRange, Query, ReuseCost, TRIES_PER_ROUND, UNPRIVILEGED, is_quiet_port,
+    PORT_TRIES, PortRange, Query, ReuseCost, TRIES_COMMON, UNPRIVILEGED, copy, is_quiet_port,
     may_keep_port, snat_port,
 };
 
@@ -13,8 +15,8 @@ use crate::kernel::packet::AnyPacket;
 use crate::kernel::random;
 use crate::kernel::socket::{NODE_NETNS, is_connected, socket_state};
 use crate::maps::{config, count};
-use crate::table::address::is_node;
-use crate::table::conntrack::{Added, connections_of, find_connection, reserve};
+use crate::table::address::{is_node, remote_flags};
+use crate::table::conntrack::{Added, connections_of, find_connection, reserve, set_source};
 use crate::table::datagram::is_traced;
 use crate::table::inherited::is_inherited;
 use crate::table::service::is_frontend;
@@ -104,18 +106,24 @@ fn prefers_own_port(cx: &Context) -> bool {
 /// Sets the source for an attempt. Returns which connection must yield if it has that source.
 #[global]
 fn choose_source(cx: &mut Context, attempt: u32) -> Evict {
-    // After a round without a free port, it is not worth going on if reuse harms nobody.
+    // If the common ports are that scarce, it is not worth going on if reuse harms nobody.
     let cost = cx.reusable.cost;
     let reuses = if cost == ReuseCost::NONE {
-        attempt >= TRIES_PER_ROUND
+        attempt >= TRIES_COMMON
     } else {
         attempt == PORT_TRIES && cost != ReuseCost::FORBIDDEN
     };
     if !reuses {
+        // Backends see the node's own address until that is nearly out of ports. Its reserve is
+        // then left to the host's flows, which have no other address.
+        if attempt >= TRIES_COMMON && choose_snat_addr(cx) {
+            set_source(&mut cx.conn, &cx.snat_addr);
+        }
         choose_port(cx, attempt);
         return Evict::Nothing;
     }
 
+    set_source(&mut cx.conn, &cx.reusable.addr);
     cx.conn.entry.to.src_port = cx.reusable.port;
     cx.reusable.cost = ReuseCost::FORBIDDEN;
     if cost.is_early() {
@@ -126,6 +134,23 @@ fn choose_source(cx: &mut Context, attempt: u32) -> Evict {
     } else {
         Evict::Closed
     }
+}
+
+/// Sets `cx.snat_addr` to one of the node's SNAT addresses. `false` if the connection can use none.
+#[global]
+fn choose_snat_addr(cx: &mut Context) -> bool {
+    let Some((first, host_bits)) = config().and_then(|config| config.snat_block(cx.ip.v4)) else {
+        return false;
+    };
+    // Other hosts may have no route to the pod CIDR.
+    let has_route = RemoteFlags::PODS | RemoteFlags::NODE;
+    if !is_forwarded(cx) || !remote_flags(&cx.conn.entry.to.dst).intersects(has_route) {
+        return false;
+    }
+
+    copy(&mut cx.snat_addr, first);
+    cx.snat_addr.0[15] |= random() as u8 & host_bits;
+    true
 }
 
 #[global]
@@ -150,7 +175,12 @@ fn choose_port(cx: &mut Context, attempt: u32) {
 fn port_range(cx: &Context) -> PortRange {
     match cx.conn.entry.kind {
         CtKind::MASQUERADE => PortRange::Whole,
-        CtKind::SERVICE if is_forwarded(cx) => PortRange::QuietFirst,
+        // `INHERITED` may have had room only for kube-proxy's quiet ports.
+        CtKind::SERVICE if is_forwarded(cx) && cx.is_on(ConfigFlags::INHERITS) => {
+            PortRange::QuietFirst
+        }
+        CtKind::SERVICE if is_forwarded(cx) => PortRange::Whole,
+        CtKind::REMAPPED if matches!(cx.ports.rivals, Rivals::Host) => PortRange::QuietFirst,
         // The client is a local pod, whose sockets can be looked up.
         CtKind::SERVICE if !cx.conn.has(CtEntryFlags::SNAT) && cx.src.netns != 0 => {
             PortRange::QuietFirst
@@ -172,6 +202,7 @@ fn note_reusable(cx: &mut Context) {
     let cost = ReuseCost::of(cx.clash.status, cx.now, evicts_tentative);
     if cost.is_below(cx.reusable.cost) {
         cx.reusable.cost = cost;
+        copy(&mut cx.reusable.addr, &cx.conn.entry.to.src);
         cx.reusable.port = cx.conn.entry.to.src_port;
     }
 }
