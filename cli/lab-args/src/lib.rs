@@ -137,6 +137,10 @@ pub struct Dispatch {
     /// Run only the loads that time connects and round trips.
     #[arg(long)]
     pub latency_only: bool,
+    /// Measure the limits of source ports even with --quick or --latency-only. This takes at least
+    /// two minutes for each family.
+    #[arg(long)]
+    pub ports: bool,
     /// New connections per second in the open loop.
     #[arg(long, default_value_t = 1_000, value_name = "N", value_parser = clap::value_parser!(u32).range(10..=100_000))]
     pub rate: u32,

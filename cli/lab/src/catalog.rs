@@ -20,6 +20,8 @@ pub(crate) const MASQUERADE_MARK: &str = "0x4000";
 pub(crate) const FIRST_PORT: u16 = 8_001;
 /// The port of the endpoint that accepts the open flows.
 pub(crate) const FLOWS_PORT: u16 = 8_000;
+/// The port of the endpoint that closes its connections.
+const CLOSING_PORT: u16 = 7_998;
 /// The first cluster IP.
 const CLUSTER_IPS: u32 = u32::from_be_bytes([10, 96, 1, 0]);
 /// The first endpoint of a Service that is not a target.
@@ -30,6 +32,8 @@ const MOVED: u32 = u32::from_be_bytes([1, 0, 0, 0]);
 const NODE_PORTS: u16 = 30_100;
 /// The node port of the first Service for open flows.
 const FLOWS_NODE_PORTS: u16 = 30_200;
+/// The node port of the Service whose endpoint closes its connections.
+const CLOSING_NODE_PORT: u16 = 30_202;
 
 /// Number of Services, and of endpoints per Service, and their IP family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,6 +165,20 @@ impl Catalog {
             );
         }
         self
+    }
+
+    /// Adds a Service with one endpoint on the other node, and returns it. Its source ports are
+    /// separate from those of the open flows.
+    pub(crate) fn add_closing(&mut self) -> Service {
+        let number = self.services.len();
+        let endpoint = SocketAddr::new(self.size.family.server(true), CLOSING_PORT);
+        self.add(
+            "closing".to_owned(),
+            Protocol::Tcp,
+            Some(CLOSING_NODE_PORT),
+            vec![endpoint],
+        );
+        self.services[number].clone()
     }
 
     /// The Service for open flows to a server pod.

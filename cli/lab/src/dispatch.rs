@@ -1,10 +1,10 @@
-//! A run: all sizes, one after the other.
+//! A run: all sizes, one after the other, and then the source ports.
 
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use skep_benchmark::{Journal, Progress, Results, World, settings};
 use skep_guard::stop_on_signals;
-use skep_lab_args::Dispatch;
+use skep_lab_args::{Dispatch, Path};
 use skep_topology::remove_stale;
 
 use crate::daemon::Programs;
@@ -84,6 +84,15 @@ pub(crate) fn run(args: &Dispatch) -> Result<Results> {
         lab.measure(*size, journal.results().seed, &mut world)?;
         journal.add(world)?;
         progress.finish();
+    }
+    for family in plan.port_families() {
+        let at = settings([("family", family.name()), ("path", Path::Outside.name())]);
+        if !journal.has(&at) {
+            eprintln!("{} source ports", family.name());
+            let mut world = World::new(at);
+            lab.measure_ports(*family, &mut world)?;
+            journal.add(world)?;
+        }
     }
     Ok(journal.finish()?)
 }

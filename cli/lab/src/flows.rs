@@ -43,16 +43,8 @@ impl Flows {
         let (opened, has_opened) = sync_channel(1);
         thread::Builder::new().spawn_scoped(scope, move || {
             pin::<Netns>(0);
-            // SAFETY: this closes descriptors only in the thread's new table. The thread owns none
-            // yet, and exchanges none with threads that use the old table.
-            let unshared = Errno::result(unsafe {
-                syscall(SYS_close_range, 3, u32::MAX, CLOSE_RANGE_UNSHARE)
-            });
-            let connect = |_| connect((&client.0, client.1), (&server.0, server.1), count);
-            let flows = match unshared
-                .context("unshare file descriptors")
-                .and_then(connect)
-            {
+            let connect = |()| connect((&client.0, client.1), (&server.0, server.1), count);
+            let flows = match unshare_descriptors().and_then(connect) {
                 Ok(flows) => flows,
                 Err(error) => return opened.send(Err(error)).ok(),
             };
@@ -82,6 +74,16 @@ impl Flows {
         seen.times_us.sort_by(f64::total_cmp);
         Ok(seen)
     }
+}
+
+/// Gives the thread an empty table of file descriptors. Call it first in a new thread, which must
+/// exchange no descriptor with others.
+pub(crate) fn unshare_descriptors() -> Result<()> {
+    // SAFETY: this closes descriptors only in the thread's new table, of which it owns none yet.
+    let result = unsafe { syscall(SYS_close_range, 3, u32::MAX, CLOSE_RANGE_UNSHARE) };
+    Errno::result(result)
+        .map(drop)
+        .context("unshare file descriptors")
 }
 
 /// Returns the client's and the server's end of each connection.

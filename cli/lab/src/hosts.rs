@@ -7,7 +7,8 @@ use anyhow::{Result, ensure};
 use skep_bpf::Xdp;
 use skep_guard::{Cgroup, Netns};
 use skep_topology::{
-    Cluster, INTERFACE, OUTSIDE_V6, Offload, Plain, Setup, inside, set_offload, write_sysctl,
+    Cluster, INTERFACE, OUTSIDE_V6, Offload, Plain, SNAT_ADDRESSES_DEFAULT, Setup, inside,
+    set_offload, write_sysctl,
 };
 
 use crate::family::{Family, FamilyExt as _};
@@ -51,6 +52,7 @@ impl Hosts {
             pods: 3,
             xdp,
             sizes,
+            snat_addresses: SNAT_ADDRESSES_DEFAULT,
             ..Setup::default()
         })?;
         for (number, pod, far) in [(0, 1, false), (1, 0, true)] {
@@ -92,6 +94,14 @@ impl Hosts {
         match &self.network {
             Network::Linux(plain, _) => &plain.nodes[0],
             Network::Skep(cluster) => &cluster.nodes[0].netns,
+        }
+    }
+
+    /// The host outside.
+    pub(crate) fn outside(&self) -> &Netns {
+        match &self.network {
+            Network::Linux(plain, _) => &plain.outside,
+            Network::Skep(cluster) => &cluster.outside,
         }
     }
 

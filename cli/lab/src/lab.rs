@@ -9,13 +9,14 @@ use anyhow::{Context as _, Result, ensure};
 use skep_benchmark::{Turns, Unit, World, settings};
 use skep_guard::stopping;
 
-use crate::catalog::{Catalog, Protocol, Size};
+use crate::catalog::{Catalog, Position, Protocol, Size};
 use crate::daemon::Programs;
 use crate::family::Family;
 use crate::feed::Feed;
 use crate::flows::Flows;
 use crate::machine::ensure_memory;
 use crate::plan::{Plan, Series};
+use crate::ports::{CLOSING_TIME, HELD_MAX, join};
 use crate::site::{Site, Source, address};
 use crate::subject::{Path, Service, Subject, SubjectExt as _};
 
@@ -98,6 +99,56 @@ impl<'a> Lab<'a> {
                 leave_out(world, subject, &error)?;
             }
             self.sites[site].stop_daemon(&self.programs, self.plan.timeout)?;
+        }
+        Ok(())
+    }
+
+    /// How many connections one node holds to one backend, and how often it reuses a port too
+    /// early. Daemons are left out, because they only write the same rules or maps.
+    pub(crate) fn measure_ports(&mut self, family: Family, world: &mut World) -> Result<()> {
+        let size = Size {
+            services: 1,
+            endpoints: 1,
+            family,
+        };
+        let mut catalog = Catalog::new(size, &[Position::Middle]).with_flows();
+        let closing = catalog.add_closing();
+        let holding = catalog.flows(true).context("no Service for flows")?;
+
+        let mut ready = Vec::new();
+        for (subject, site) in self.ready.clone() {
+            if !subject.forwards_by_itself() {
+                continue;
+            }
+            eprintln!("  holding connections: {}", subject.name());
+            let hosts = &mut self.sites[site];
+            let programmed = hosts.program(&catalog, None, self.plan.timeout);
+            match programmed.and_then(|_| hosts.route(holding)?.hold(HELD_MAX)) {
+                Ok(held) => {
+                    check_interrupted()?;
+                    world.add(subject.name(), "held_connections", Unit::Count, held as f64);
+                    ready.push((subject, site));
+                }
+                Err(error) => leave_out(world, subject, &error)?,
+            }
+        }
+
+        // The load is light and long, so all subjects get it at once.
+        eprintln!("  closing connections for {} s", CLOSING_TIME.as_secs());
+        let repeated: Vec<_> = thread::scope(|scope| {
+            let start = |(_, site): &Ready| {
+                let route = self.sites[*site].route(&closing);
+                scope.spawn(move || route?.repeated_syns(CLOSING_TIME))
+            };
+            let threads: Vec<_> = ready.iter().map(start).collect();
+            threads.into_iter().map(join).collect()
+        });
+        check_interrupted()?;
+        for ((subject, _), repeated) in ready.into_iter().zip(repeated) {
+            match repeated {
+                Ok(rate) => world.add(subject.name(), "repeated_syns_per_1000", Unit::Count, rate),
+                Err(error) => leave_out(world, subject, &error)?,
+            }
         }
         Ok(())
     }

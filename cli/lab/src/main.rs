@@ -5,8 +5,8 @@
 //! same Services, and sends the same load to all in turns. [`cluster::run`] sends the same loads
 //! between pods of an existing cluster.
 //!
-//! Invariants: the machine's own network does not change. Only the loads of one subject run at a
-//! time. Measurements that this machine cannot run are skipped, with the reason in the results.
+//! Invariants: the machine's own network does not change. Only the timed loads of one subject run
+//! at a time. Measurements that this machine cannot run are skipped, with the reason in the results.
 //!
 //! Threads: each pod with a server has one for it. Clients run in threads of their own, and so do
 //! each subject's open flows and the endpoint changes.
@@ -30,6 +30,7 @@ mod lab;
 mod load;
 mod machine;
 mod plan;
+mod ports;
 mod programs;
 mod rules;
 mod site;

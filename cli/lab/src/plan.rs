@@ -31,6 +31,8 @@ pub(crate) struct Plan {
     /// Endpoint changes per second.
     pub(crate) churn: u32,
     families: Vec<Family>,
+    /// Whether the limits of source ports are measured.
+    has_ports: bool,
     rounds: usize,
     /// Requests per second in the open loop.
     rate: u32,
@@ -74,13 +76,16 @@ impl Plan {
             }
             _ => Load::all(args.rate),
         };
+        let paths = given_or(&args.paths, Path::value_variants());
+        let is_complete = !args.quick && !args.latency_only && paths.contains(&Path::Outside);
         let plan = Self {
             sizes,
             families,
             flows: args.flows,
             churn: args.churn,
             subjects: given_or(&args.subjects, Subject::value_variants()),
-            paths: given_or(&args.paths, Path::value_variants()),
+            paths,
+            has_ports: args.ports || is_complete,
             positions: vec![Position::First, Position::Middle, Position::Last],
             loads,
             timeout: Duration::from_secs(args.timeout.unwrap_or(if args.quick { 90 } else { 600 })),
@@ -95,6 +100,11 @@ impl Plan {
             rounds: 7,
             ..plan
         }
+    }
+
+    /// The families in which the limits of source ports are measured.
+    pub(crate) fn port_families(&self) -> &[Family] {
+        if self.has_ports { &self.families } else { &[] }
     }
 
     /// All series at a size.
@@ -291,6 +301,20 @@ impl Plan {
             plots.push(
                 Plot::new(&name, title, metric, against()).at(settings([("family", family)])),
             );
+        }
+        for (metric, title) in [
+            (
+                "held_connections",
+                "Connections that one node holds to one backend",
+            ),
+            (
+                "repeated_syns_per_1000",
+                "Repeated SYNs in 1,000 connections that the server closes",
+            ),
+        ] {
+            let name = format!("{}-{family}", metric.replace('_', "-"));
+            let plot = Plot::new(&name, title, metric, PlotKind::Bars);
+            plots.push(plot.at(settings([("family", family)])));
         }
         plots
     }

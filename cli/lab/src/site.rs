@@ -26,6 +26,7 @@ use crate::flows::Flows;
 use crate::hosts::Hosts;
 use crate::load::{Load, Measurement, answers, failures_during};
 use crate::machine::{busy, ensure_memory, kernel_memory};
+use crate::ports::{Route, add_clients};
 use crate::programs;
 use crate::subject::{Path, Service, Subject};
 use crate::tool::Batch;
@@ -214,6 +215,18 @@ impl Site {
         let server = (self.hosts.server(far), server);
         self.hosts.as_client((subject, path), |netns| {
             Flows::open(scope, (netns, target), server, count)
+        })
+    }
+
+    /// The way from many clients outside to the first endpoint of a Service on the other node.
+    pub(crate) fn route(&self, service: &catalog::Service) -> Result<Route<'_>> {
+        let client = self.hosts.outside();
+        Ok(Route {
+            client,
+            sources: add_clients(client, self.family)?,
+            frontend: frontend(service, Path::Outside),
+            server: self.hosts.server(true),
+            backend: *service.endpoints.first().context("no endpoint")?,
         })
     }
 
@@ -618,6 +631,32 @@ mod tests {
         );
         if subject != Subject::Direct {
             site.check(POD, target, true).unwrap();
+        }
+    }
+
+    #[test]
+    fn many_clients_hold_and_close_connections_through_a_node_port() {
+        for subject in [Subject::Skep, Subject::Nftables] {
+            let mut site = Site::start(subject.service(), 1, Default::default()).unwrap();
+            for family in [Family::Ipv4, Family::Ipv6] {
+                let size = Size {
+                    services: 1,
+                    endpoints: 1,
+                    family,
+                };
+                let mut catalog = Catalog::new(size, &[Position::Middle]);
+                let service = catalog.add_closing();
+                site.program(&catalog, None, SHORT_TIMEOUT).unwrap();
+
+                let route = site.route(&service).unwrap();
+                route.repeated_syns(Duration::from_millis(100)).unwrap();
+                // A busy machine may let a few attempts time out.
+                let held = route.hold(300).unwrap();
+                assert!(
+                    (150..=300).contains(&held),
+                    "{subject:?} {family:?}: {held}"
+                );
+            }
         }
     }
 

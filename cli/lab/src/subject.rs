@@ -28,6 +28,9 @@ pub(crate) trait SubjectExt {
     /// Whether the subject supports a load on a path, and differs from other subjects there.
     fn takes(self, path: Path, load: Load) -> bool;
 
+    /// Whether the subject forwards clients outside to another node, and needs no daemon for it.
+    fn forwards_by_itself(self) -> bool;
+
     fn service(self) -> Service;
 }
 
@@ -41,6 +44,11 @@ impl SubjectExt for Subject {
             (Subject::SkepDirect, _) => !is_outside,
             _ => true,
         }
+    }
+
+    fn forwards_by_itself(self) -> bool {
+        matches!(self.service(), Service::Rules(_) | Service::Skep(_))
+            && self.takes(Path::Outside, Load::Connect)
     }
 
     fn service(self) -> Service {

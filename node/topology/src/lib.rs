@@ -29,5 +29,6 @@ pub use host::{Home, ONE_AT_A_TIME, Pins, open_datapath, unique_tag, write_sysct
 pub use offload::{Offload, set_offload};
 pub use plain::Plain;
 pub use server::{POD_PORT, Server};
+pub use skep_cni::SNAT_ADDRESSES_DEFAULT;
 pub use stale::remove_stale;
 pub use switch::{INTERFACE, OUTSIDE, OUTSIDE_V6};

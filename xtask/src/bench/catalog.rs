@@ -31,7 +31,7 @@ pub(super) static BENCHMARKS: [Benchmark; 10] = [
     Benchmark {
         name: "dispatch",
         title: "Service dispatch",
-        flags: "--quick --latency-only --services 100,10000 \
+        flags: "--quick --latency-only --ports --services 100,10000 \
                 --subjects direct,skep,iptables-legacy,nftables,skep-proxy,kube-proxy-nftables",
         ..PLAIN
     },
