@@ -9,7 +9,7 @@ pub mod service;
 
 use skep_abi::{CtEntryFlags, CtKind, Metric};
 use skep_global::global;
-use skep_logic::copy;
+use skep_logic::{ReuseCost, copy};
 
 use crate::context::{Context, Destination, PortPolicy};
 use crate::kernel::packet::AnyPacket;
@@ -94,7 +94,8 @@ fn reverse(skb: Skb, cx: &mut Context) -> Step {
 
 #[global]
 fn remap(packet: impl AnyPacket, cx: &mut Context) -> Step {
-    let collides = track::has_clash(cx, Destination::Current, Evict::Closed)
+    let collides = track::has_clash(cx, Destination::Current, Evict::Nothing)
+        && (is_in_time_wait(cx) || track::has_clash(cx, Destination::Current, Evict::Closed))
         && cx.clash.is_translated()
         && cx.clash.is_reply();
     // The packet may have been remapped at a macvlan interface above.
@@ -111,4 +112,10 @@ fn remap(packet: impl AnyPacket, cx: &mut Context) -> Step {
         return Ok(());
     }
     added
+}
+
+/// Whether the server may still know the tuple of `cx.clash` as that of another client.
+#[inline(always)]
+fn is_in_time_wait(cx: &Context) -> bool {
+    cx.clash.has(CtEntryFlags::SNAT) && ReuseCost::of(cx.clash.status, cx.now, false).is_early()
 }

@@ -12,7 +12,7 @@ use skep_cni::SNAT_ADDRESSES_DEFAULT;
 use skep_netmodel::RoutingMode::{Native, Vxlan};
 use skep_netns::{
     Cluster, INTERFACE, OUTSIDE, POD_PORT, Server, Setup, ask, assert_dropped, backend, call_at,
-    datagrams_at, moved, there_and_back,
+    call_from, datagrams_at, moved, there_and_back,
 };
 use skep_testkit::Netns;
 
@@ -132,6 +132,16 @@ fn a_closed_port_is_reused_only_without_a_free_one_and_that_is_counted() {
         calls(PORTS / 2).for_each(drop);
         assert!(reused() > before, "{to}");
     }
+}
+
+#[test]
+fn the_host_leaves_the_port_of_a_closed_connection_alone() {
+    let cluster = cluster(&Setup::default());
+    let closed = call_and_close(&cluster.outside, node_port(&cluster, 0));
+
+    let backend = SocketAddr::new(cluster.pod(1, 0).addresses[0], POD_PORT);
+    let (_, source, _) = call_from(&cluster.nodes[0].netns, closed.port(), backend).unwrap();
+    assert!(source.ip() == closed.ip() && source != closed, "{source}");
 }
 
 #[test]
