@@ -38,7 +38,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     };
     check("layers", &layers::check);
     check("import cycles", &|| cycles::check(&paths::root()));
-    check("slices", &slices::check);
+    check("slices", &|| slices::check(&paths::root()));
     check("fmt", &|| fmt(args.fix));
     check("layout", &layout::check);
     check("docs", &|| docs::check(&paths::root()));

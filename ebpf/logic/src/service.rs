@@ -9,7 +9,6 @@
 //! 3. A Service that scales to zero may make the flow wait.
 //! 4. [`choose`] keeps the flow's backend, or follows session affinity, or runs the algorithm.
 
-mod affinity;
 mod backend;
 #[cfg(test)]
 mod fake;
@@ -22,10 +21,9 @@ mod tests;
 
 use skep_abi::{Be16, Ip, Svc, SvcKey, Tuple};
 
-pub use self::affinity::{recall_affinity, store_affinity};
 pub use self::backend::{
     BackendTables, choose, is_deterministic, is_in_place, is_same, keep, less_loaded, place,
-    select, usable,
+    recall_affinity, select, store_affinity, usable,
 };
 pub use self::frontend::{FrontendTables, Trie, find, is_any_node, is_service_address, lookup};
 pub use self::socket::{Action, Call, Deferral, Socket, decide_call, deferral};

@@ -3,5 +3,6 @@
 pub mod event;
 pub mod failure;
 pub mod history;
+pub mod listener;
 pub mod stats;
 pub mod traffic;

@@ -19,16 +19,18 @@ impl Stop {
     pub const REDIRECT: Self = Self(NonZeroU32::new(257).unwrap());
     /// It is discarded, and has been counted.
     pub const CONSUMED: Self = Self(NonZeroU32::new(258).unwrap());
+    /// It is a reply to the host's connection to the wait address. The hook sends it there.
+    pub const FOR_WAIT_DEVICE: Self = Self(NonZeroU32::new(259).unwrap());
     /// Its TTL has expired. Unless a hook answers it, this is like [`Stop::PASS`].
-    pub const EXPIRED: Self = Self(NonZeroU32::new(259).unwrap());
+    pub const EXPIRED: Self = Self(NonZeroU32::new(260).unwrap());
     /// Its route lookup has failed, and the host stack would refuse its source address.
-    pub const UNROUTED: Self = Self(NonZeroU32::new(260).unwrap());
+    pub const UNROUTED: Self = Self(NonZeroU32::new(261).unwrap());
     /// The hook answers it with a RST or an ICMP error, as for a closed port.
-    pub const REFUSE: Self = Self(NonZeroU32::new(261).unwrap());
+    pub const REFUSE: Self = Self(NonZeroU32::new(262).unwrap());
     /// The hook answers it with an echo reply.
-    pub const ECHO: Self = Self(NonZeroU32::new(262).unwrap());
+    pub const ECHO: Self = Self(NonZeroU32::new(263).unwrap());
     /// The hook hands it to the daemon, until its Service wakes.
-    pub const WAIT: Self = Self(NonZeroU32::new(263).unwrap());
+    pub const WAIT: Self = Self(NonZeroU32::new(264).unwrap());
 
     /// Whether the hook has more to do: [`Stop::EXPIRED`], and all constants after it.
     #[inline(always)]

@@ -1,10 +1,10 @@
 //! Keeps the API's EndpointSlice type out of code that only reads backends (ADR 369).
 
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::paths;
 use crate::shell::read;
 
 /// The files and directories that may name the type.
@@ -34,9 +34,9 @@ const ALLOWED: &[&str] = &[
 ];
 
 /// Fails if other product code imports from `discovery.k8s.io`.
-pub(crate) fn check() -> Result<()> {
+pub(crate) fn check(checkout: &Path) -> Result<()> {
     let mut grep = Command::new("git");
-    grep.current_dir(paths::root());
+    grep.current_dir(checkout);
     grep.args([
         "grep",
         "--untracked",
@@ -68,6 +68,6 @@ mod tests {
     #[test]
     fn no_other_code_reads_the_api_type() {
         assert!(!is_allowed("node/ingress/src/endpoints.rs"));
-        check().unwrap();
+        check(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..")).unwrap();
     }
 }

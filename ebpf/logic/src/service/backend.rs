@@ -4,11 +4,14 @@
 //! of a backend, or a slot of the service's table, in which backends appear as often as their
 //! weights say.
 
+mod affinity;
+
 use skep_abi::{
     Affinity, AffinityKey, Backend, BackendKey, Be16, MaglevRow, PROTO_UDP, Svc, SvcFlags, Tuple,
 };
 
-use super::affinity::{has_affinity, recall_affinity, store_affinity};
+use self::affinity::has_affinity;
+pub use self::affinity::{recall_affinity, store_affinity};
 use super::{Decision, FrontendTables, History, Query};
 use crate::copy;
 use crate::maglev::{flow_hash, hashed_port, is_hashed, node_salt, scale};

@@ -11,7 +11,7 @@ use crate::kernel::skb::{Skb, TC_DROP, TC_NEXT, TC_REDIRECT};
 use crate::observe::event::report_packet;
 use crate::pipeline::translate::restore;
 use crate::slow_path::answer::{ReplyPath, echo, reject, send_back};
-use crate::slow_path::wait::hand_over;
+use crate::slow_path::wait::{hand_over, return_to_host};
 use crate::step::{Step, Stop};
 
 /// What the ends of the pipeline need to know about a hook.
@@ -27,7 +27,11 @@ pub struct Hook {
 pub fn run(skb: Skb, program: TcProgram, stages: impl FnOnce(Skb, &mut Context) -> Step) -> i32 {
     let with_context = |cx: &mut Context| {
         let is_captured = is_captured() && begin_capture(skb, program);
-        let code = match stages(skb, cx) {
+        let step = match stages(skb, cx) {
+            Err(Stop::FOR_WAIT_DEVICE) => return_to_host(skb, cx.conn.entry.ifindex),
+            step => step,
+        };
+        let code = match step {
             Ok(()) | Err(Stop::PASS | Stop::EXPIRED) => TC_NEXT,
             Err(Stop::REDIRECT) => TC_REDIRECT,
             Err(Stop::CONSUMED) => TC_DROP,

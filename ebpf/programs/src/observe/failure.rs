@@ -17,11 +17,9 @@ use crate::kernel::socket::is_accept_queue_full;
 use crate::maps::{KERNEL_DROPS, count, is_on};
 use crate::observe::event::{report, report_and_keep};
 use crate::observe::history::keep_event;
+use crate::observe::listener::{UNANSWERED, hash};
 use crate::table::address::remote_flags;
 
-/// Bit of a row of [`Context::listeners`]: the last SYN got no SYN-ACK. The other bits count the
-/// SYNs that are still to be checked.
-const UNANSWERED: u8 = 0x80;
 const SYNS_CHECKED: u8 = 64;
 const RATE_ROWS: usize = 1_024;
 const NS_PER_SECOND: u64 = 1_000_000_000;
@@ -85,12 +83,6 @@ pub fn note_delivery(packet: impl AnyPacket, cx: &mut Context) {
             check_listener(packet, cx)
         }
     }
-}
-
-/// Notes a SYN-ACK, for [`note_delivery`].
-#[inline(always)]
-pub fn note_accepted(cx: &mut Context) {
-    cx.listeners[hash(&cx.flow.tuple.src, cx.flow.tuple.src_port)] &= !UNANSWERED;
 }
 
 #[global]
@@ -185,12 +177,4 @@ fn may_report_drop(owner: &Ip, now_s: u32) -> bool {
         return false;
     }
     true
-}
-
-/// A number below 4,096.
-#[inline(always)]
-fn hash(addr: &Ip, port: Be16) -> usize {
-    ((u64::from(addr.words()[3]) << 16 | u64::from(port.to_ne()))
-        .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-        >> 52) as usize
 }

@@ -13,7 +13,7 @@ use skep_logic::{TCP_ACK, TCP_SYN, Transport};
 use crate::context::Context;
 use crate::kernel::coarse_ns;
 use crate::maps::{RECENT, RECENT_RATES, count};
-use crate::observe::failure::note_accepted;
+use crate::observe::listener::note_accepted;
 use crate::table::address::remote_flags;
 
 const NS_PER_MINUTE: u64 = 60_000_000_000;

@@ -17,9 +17,9 @@ use crate::kernel::skb::Skb;
 use crate::observe::failure::note_reply;
 use crate::pipeline::classify;
 use crate::pipeline::track::{self, Evict, Opener};
-use crate::slow_path::wait::note_sleeper_reply;
-use crate::step::Step;
+use crate::step::{Step, Stop};
 use crate::table::address::{clear_endpoint, is_secondary};
+use crate::table::backend::note_use;
 use crate::table::conntrack::may_be_tracked;
 
 pub use self::rewrite::{restore, rewrite_common, rewrite_packet};
@@ -87,7 +87,12 @@ fn reverse(skb: Skb, cx: &mut Context) -> Step {
     rewrite_packet(skb, cx)?;
 
     if cx.conn.has(CtEntryFlags::SLEEPS) {
-        note_sleeper_reply(skb, cx)?;
+        note_use(cx.conn.entry.service);
+        // The client is a socket of the host that had to wait.
+        let source = &cx.conn.entry.to.src;
+        if *source == source.wait_address() {
+            return Err(Stop::FOR_WAIT_DEVICE);
+        }
     }
     Ok(())
 }

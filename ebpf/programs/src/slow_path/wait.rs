@@ -15,7 +15,7 @@ use crate::kernel::skb::{Skb, bounded, redirect};
 use crate::maps::WAITING;
 use crate::observe::event::note_decision;
 use crate::step::{Step, Stop, drop_if};
-use crate::table::backend::{note_use, seed};
+use crate::table::backend::seed;
 
 const RATE_BITS: u32 = 12;
 
@@ -94,23 +94,9 @@ fn is_within_rate(cx: &Context, ifindex: u32, len: u32) -> bool {
     before < WAITING_PER_TICK_MAX
 }
 
-/// Follows the translation of a reply from a Service that scales to zero.
-#[global]
-pub fn note_sleeper_reply(skb: Skb, cx: &Context) -> Step {
-    let entry = &cx.conn.entry;
-    note_use(entry.service);
-
-    // The client is a socket of the host that had to wait.
-    if entry.to.src == entry.to.src.wait_address() {
-        return_to_host(skb, entry.ifindex)
-    } else {
-        Ok(())
-    }
-}
-
 /// Sends a packet from the wait address to the host stack, through the interface of `host_wait`.
 /// Reverse path filters accept it only there.
-#[inline(always)]
+#[global]
 pub fn return_to_host(skb: Skb, ifindex: u32) -> Step {
     skb.store(0, &[TUNNEL_MAC; 2], false)?;
     redirect(ifindex)

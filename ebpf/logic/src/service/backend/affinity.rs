@@ -2,8 +2,9 @@
 
 use skep_abi::{Affinity, AffinityKey, Tuple};
 
-use super::{BackendTables, Query};
+use super::BackendTables;
 use crate::copy;
+use crate::service::Query;
 
 const NS_PER_S: u64 = 1_000_000_000;
 
