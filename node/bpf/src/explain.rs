@@ -193,9 +193,7 @@ impl<'a> Explainer<'a> {
             Err(elsewhere) => return Ok(elsewhere),
         };
         let client = origin.client();
-        steps.extend(self.port_range(asked, question.proto));
-        steps.extend(self.ejections(asked, question.proto, client));
-        steps.extend(self.tiers(asked, question.proto, client));
+        steps.extend(self.service_steps(asked, question.proto, client));
 
         let has_socket = matches!(question.proto, PROTO_TCP | PROTO_UDP)
             && question.has_socket

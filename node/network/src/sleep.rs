@@ -12,7 +12,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use skep_bpf::{Datapath, Sender, WaitEvent, WaitingPacket};
 use skep_netmodel::ObjectName;
-use skep_netstream::v1::{Kind, WakeRequest};
+use skep_netstream::v1::Kind;
 use skep_netstream::{Client, Replica, Sink as _, WAKES_MAX};
 use skep_telemetry::{Buckets, Component, Counter, Family, Gauge, Histogram, Labels};
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -221,36 +221,12 @@ fn resend(datapath: &Datapath, packet: WaitingPacket, is_last: bool, outcome: Ou
 
 /// Returns whether the policies allow the call; `None` if the server did not answer.
 async fn wake(server: Option<&Client>, call: Call) -> (Call, Option<bool>) {
-    let Port {
-        service,
-        name,
-        protocol,
-        ..
-    } = &*call.port;
-    // The server evaluates a node's own connection differently from a pod's (ADR 358).
-    let request = WakeRequest {
-        namespace: service.namespace.clone(),
-        name: service.name.clone(),
-        source: if call.sender == Sender::Host {
-            String::new()
-        } else {
-            call.source.to_string()
-        },
-        node_source: if call.sender == Sender::Host {
-            call.source.to_string()
-        } else {
-            String::new()
-        },
-        port_name: name.clone(),
-        port: call.range_port.into(),
-        protocol: protocol.to_string(),
-    };
-
+    let service = &call.port.service;
     // Without the network stream, there is no server to ask.
     let Some(server) = server else {
         return (call, None);
     };
-    let answer = server.wake(request).await;
+    let answer = server.wake(call.request()).await;
     let is_allowed = answer
         .inspect_err(|error| tracing::debug!(%error, %service, "failed to ask for a wake"))
         .ok();

@@ -1,6 +1,7 @@
 //! Converts the kernel's tables to messages of the protocol.
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use skep_bpf::{
@@ -226,7 +227,7 @@ fn count(number: usize) -> u32 {
 fn service(mut row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
     let backends = std::mem::take(&mut row.backends)
         .into_iter()
-        .map(|one| backend(row.only_port(one.port), one, open))
+        .map(|one| backend(row.destinations(&one), one, open))
         .collect();
     v1::Service {
         name: row.name,
@@ -255,8 +256,11 @@ fn service(mut row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
     }
 }
 
-/// `port` is the destination port of all connections to the backend, or `None` if it varies.
-fn backend(port: Option<u16>, row: BackendRow, open: Option<&OpenConnections>) -> v1::Backend {
+fn backend(
+    destinations: RangeInclusive<SocketAddr>,
+    row: BackendRow,
+    open: Option<&OpenConnections>,
+) -> v1::Backend {
     let (state, reason) = match row.state {
         BackendState::Active => ("active", ""),
         BackendState::Standby => ("standby", ""),
@@ -264,11 +268,8 @@ fn backend(port: Option<u16>, row: BackendRow, open: Option<&OpenConnections>) -
         BackendState::Terminating => ("terminating", ""),
     };
 
-    let [first, last] = port
-        .map_or([0, u16::MAX], |port| [port; 2])
-        .map(|it| SocketAddr::new(row.address, it));
     let count = |all: &OpenConnections| {
-        let backends = all.get(&row.service_id)?.range(first..=last);
+        let backends = all.get(&row.service_id)?.range(destinations);
         Some(backends.map(|(_, it)| it.all).sum::<u32>())
     };
 

@@ -420,12 +420,17 @@ impl InspectService {
     /// A noun that needs only the kernel's maps.
     async fn get_from_kernel(&self, noun: &str, query: Query) -> Result<String, Status> {
         let name = noun.to_owned();
+        let map = query.get("map").cloned().unwrap_or_default();
+        let is_declared = skep_abi::MAPS
+            .iter()
+            .any(|it| it.name.eq_ignore_ascii_case(&map));
         let found = self
             .read(move |kernel| nouns::get(kernel, &name, &query, true))
             .await?;
         found.ok_or_else(|| {
             Status::not_found(match noun {
-                "entries" => "map not found or not listable: see skep net map list".to_owned(),
+                "entries" if is_declared => format!("the kernel cannot list the entries of {map}"),
+                "entries" => format!("map {map:?} not found: see skep net map list"),
                 _ => format!("this node has no `skep net {noun}`"),
             })
         })

@@ -99,8 +99,30 @@ impl ServiceRow {
 
     /// The only port that connections have at an end whose listed port is `port`. `None` if they
     /// may have others.
-    pub fn only_port(&self, port: u16) -> Option<u16> {
+    fn only_port(&self, port: u16) -> Option<u16> {
         self.forwarded_ports.is_empty().then_some(port)
+    }
+
+    /// The frontend's addresses and ports, on a node with the addresses `own`. Port 0 stands for
+    /// any.
+    pub fn frontend_ends(&self, own: &[IpAddr]) -> Vec<SocketAddr> {
+        let addresses = if self.address.is_unspecified() {
+            own
+        } else {
+            std::slice::from_ref(&self.address)
+        };
+        let port = self.only_port(self.port).unwrap_or(0);
+        let end = |address: &IpAddr| SocketAddr::new(*address, port);
+        addresses.iter().map(end).collect()
+    }
+
+    /// The destinations that connections to a backend may have.
+    pub fn destinations(&self, backend: &BackendRow) -> RangeInclusive<SocketAddr> {
+        let end = |port| SocketAddr::new(backend.address, port);
+        match self.only_port(backend.port) {
+            Some(port) => end(port)..=end(port),
+            None => end(0)..=end(u16::MAX),
+        }
     }
 
     /// The backends' addresses and ports. Port 0 stands for any.

@@ -6,10 +6,10 @@ use serde::Serialize;
 use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend, BackendKey, Be16,
     BlockPrefix, Config, CtEntry, CtEntryFlags, CtRow, Egress, Endpoint, FragmentKey,
-    FragmentPorts, Interface, Ip, MaglevRow, Map, Name, NameKey, Origin, Peer, Plain as _,
-    PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote, Resolved,
-    ResolvedKey, RouteKey, RoutePrefix, SCOPE_INTERNAL, Svc, SvcFlags, SvcKey, TrafficBytes,
-    TrafficKey, Tuple, UdpOriginKey, Versioned,
+    FragmentPorts, Interface, Ip, MaglevRow, Map, NAME_LAST_ID, Name, NameKey, Origin, Peer,
+    Plain as _, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote,
+    Resolved, ResolvedKey, RouteKey, RoutePrefix, SCOPE_INTERNAL, Svc, SvcFlags, SvcKey,
+    TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned,
 };
 use skep_netmodel::{Algorithm, BackendState, WEIGHT_DEFAULT};
 
@@ -342,7 +342,11 @@ impl Show for Config {
 
 impl Show for NameKey {
     fn show(&self) -> String {
-        format!("kind {} id {}", self.kind, self.id)
+        if self.kind == NAME_LAST_ID {
+            format!("last id of kind {}", self.id)
+        } else {
+            format!("kind {} id {}", self.kind, self.id)
+        }
     }
 }
 

@@ -166,16 +166,7 @@ fn ends(kernel: &Inspector, filter: &Filter) -> Result<Vec<SocketAddr>> {
             .iter()
             .filter(|row| is_service(&row.name, service))
         {
-            let addresses = if row.address.is_unspecified() {
-                own.as_slice()
-            } else {
-                &[row.address]
-            };
-            ends.extend(
-                addresses
-                    .iter()
-                    .map(|address| SocketAddr::new(*address, row.only_port(row.port).unwrap_or(0))),
-            );
+            ends.extend(row.frontend_ends(&own));
             ends.extend(row.backend_ends());
         }
     }

@@ -28,8 +28,18 @@ impl Explainer<'_> {
             .then(|| (frontend, entry(SVC.name, &key, &frontend)))
     }
 
+    /// Steps for what is unusual about the Service at a destination.
+    pub(super) fn service_steps(&self, to: SocketAddr, proto: u8, client: Client) -> Vec<Step> {
+        let steps = [
+            self.port_range(to, proto),
+            self.ejections(to, proto, client),
+            self.tiers(to, proto, client),
+        ];
+        steps.into_iter().flatten().collect()
+    }
+
     /// A step that lists the ejected backends of the Service at a destination, if there are any.
-    pub(super) fn ejections(&self, to: SocketAddr, proto: u8, client: Client) -> Option<Step> {
+    fn ejections(&self, to: SocketAddr, proto: u8, client: Client) -> Option<Step> {
         let (frontend, _) = self.service_entry(to, proto, client)?;
         let inactive =
             (frontend.base.saturating_add(frontend.active)..).take(frontend.terminating as usize);
@@ -47,7 +57,7 @@ impl Explainer<'_> {
     }
 
     /// A step with the shares of the tiers of the Service at a destination, if it has tiers.
-    pub(super) fn tiers(&self, to: SocketAddr, proto: u8, client: Client) -> Option<Step> {
+    fn tiers(&self, to: SocketAddr, proto: u8, client: Client) -> Option<Step> {
         let (frontend, _) = self.service_entry(to, proto, client)?;
         let rows =
             (frontend.base..).take(frontend.active.saturating_add(frontend.terminating) as usize);
@@ -64,7 +74,7 @@ impl Explainer<'_> {
     }
 
     /// A step for a destination that only a port range has.
-    pub(super) fn port_range(&self, to: SocketAddr, proto: u8) -> Option<Step> {
+    fn port_range(&self, to: SocketAddr, proto: u8) -> Option<Step> {
         let tables = self.service_tables();
         let mut key = service_key(to, proto);
         let is_found = find(&tables, Client::Local, &mut key, &mut Svc::default());

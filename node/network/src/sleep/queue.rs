@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use skep_bpf::{Sender, WaitingPacket};
 use skep_clock::InstantExt as _;
 use skep_netmodel::{ObjectName, Protocol};
+use skep_netstream::v1::WakeRequest;
 
 /// SYNs and datagrams that wait on one node for Services to wake. A namespace, the host, or all
 /// clients outside may take half of what the others leave, and an eighth for one Service. Further
@@ -38,8 +39,30 @@ pub(super) struct Call {
     pub(super) sender: Sender,
     pub(super) source: IpAddr,
     /// The packet's port if that is in a port range; otherwise 0.
-    pub(super) range_port: u16,
+    range_port: u16,
     pub(super) port: Arc<Port>,
+}
+
+impl Call {
+    pub(super) fn request(&self) -> WakeRequest {
+        let port = &self.port;
+        let mut request = WakeRequest {
+            namespace: port.service.namespace.clone(),
+            name: port.service.name.clone(),
+            port_name: port.name.clone(),
+            port: self.range_port.into(),
+            protocol: port.protocol.to_string(),
+            ..WakeRequest::default()
+        };
+
+        // The server evaluates a node's own connection differently from a pod's (ADR 358).
+        if self.sender == Sender::Host {
+            request.node_source = self.source.to_string();
+        } else {
+            request.source = self.source.to_string();
+        }
+        request
+    }
 }
 
 pub(super) struct Waiter {
