@@ -40,9 +40,12 @@ impl AnswerCache {
         let (Some(query), Some(answer)) = (query.get(ID_LEN..), answer.get(ID_LEN..)) else {
             return;
         };
+        // Padding would let a client store large keys.
         if query.len() > QUERY_LEN_MAX {
             return;
         }
+
+        // Clearing a full cache needs no bookkeeping, and the zone refills it cheaply.
         if self.version != version || self.answers.len() == LEN_MAX {
             self.version = version;
             self.answers.clear();

@@ -66,30 +66,32 @@ pub enum Verb {
 pub fn ask(dir: &Path, request: &Request) -> io::Result<String> {
     let absent = || io::Error::other("it is not running, or is being upgraded");
     let mut stream = skep_handover::connect(&dir.join(SOCKET_FILE))?.ok_or_else(absent)?;
-    set_timeouts(
-        &stream,
-        if matches!(request.verb, Verb::Metrics) {
-            METRICS_TIMEOUT
-        } else {
-            TIMEOUT
-        },
-    )?;
+    let timeout = match request.verb {
+        Verb::Metrics => METRICS_TIMEOUT,
+        _ => TIMEOUT,
+    };
+    set_timeouts(&stream, timeout)?;
+
     stream.write_all(&serde_json::to_vec(request)?)?;
+    // The server reads until the end of the stream.
     stream.shutdown(Shutdown::Write)?;
-    Some(io::read_to_string(stream)?)
-        .filter(|answer| answer.ends_with('\n'))
-        .ok_or_else(absent)
+
+    let answer = io::read_to_string(stream)?;
+    // The server exited while it wrote, or does not know the request.
+    if !answer.ends_with('\n') {
+        return Err(absent());
+    }
+    Ok(answer)
 }
 
 /// Writes the metrics of the server that uses `dir`. Blocks.
 pub fn write_metrics(text: &mut String, dir: &Path) {
-    let answer = ask(
-        dir,
-        &Request {
-            verb: Verb::Metrics,
-            namespace: None,
-        },
-    );
+    let request = Request {
+        verb: Verb::Metrics,
+        namespace: None,
+    };
+    let answer = ask(dir, &request);
+
     let up = Sample::new("", u8::from(answer.is_ok()).into());
     write_metric(
         text,
@@ -109,18 +111,17 @@ pub(crate) fn start(dir: &Path, logs: Arc<QueryLogs>, resolver: Arc<Resolver>) -
     let path = dir.join(SOCKET_FILE);
     let _missing = std::fs::remove_file(&path);
     let listener = UnixListener::bind(path)?;
+
     let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
     tokio::spawn(async move {
         while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
-            let Ok(stream) = listener
-                .accept()
-                .await
-                .and_then(|(stream, _)| stream.into_std())
-            else {
+            let accepted = listener.accept().await;
+            let Ok(stream) = accepted.and_then(|(stream, _)| stream.into_std()) else {
                 // There are too many open files.
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
+
             let logs = Arc::clone(&logs);
             let resolver = Arc::clone(&resolver);
             tokio::task::spawn_blocking(move || {
@@ -137,8 +138,9 @@ pub(crate) fn start(dir: &Path, logs: Arc<QueryLogs>, resolver: Arc<Resolver>) -
 fn answer(mut stream: &UnixStream, logs: &QueryLogs, resolver: &Resolver) -> io::Result<()> {
     stream.set_nonblocking(false)?;
     set_timeouts(stream, TIMEOUT)?;
-    let Request { verb, namespace } =
-        serde_json::from_str(&io::read_to_string(stream.take(REQUEST_LEN_MAX))?)?;
+    let request = io::read_to_string(stream.take(REQUEST_LEN_MAX))?;
+    let Request { verb, namespace } = serde_json::from_str(&request)?;
+
     let namespace = namespace.as_deref();
     let resolvers = resolver.children(namespace);
     let cached = || {
@@ -148,23 +150,23 @@ fn answer(mut stream: &UnixStream, logs: &QueryLogs, resolver: &Resolver) -> io:
             .map(|caches| caches.sweep().sum::<usize>())
             .sum::<usize>()
     };
+
     let text = match verb {
         Verb::Pods => json(logs.of(namespace).iter().filter_map(|log| log.total()))?,
         Verb::Names => json(logs.of(namespace).iter().flat_map(|log| log.names()))?,
         Verb::Queries(after) => json(logs.queries(namespace, after))?,
         Verb::Upstreams => json(health::report())?,
         Verb::Cache => {
+            // One namespace's full caches must not push the others out of the list.
             let share = if cached() > CACHE_ROWS_MAX {
                 CACHE_ROWS_MAX / resolvers.len()
             } else {
                 CACHE_ROWS_MAX
             };
-            json(
-                resolvers
-                    .iter()
-                    .filter_map(|it| Some(it.caches()?.list(&it.namespace, share)))
-                    .flatten(),
-            )?
+            let rows = resolvers
+                .iter()
+                .filter_map(|it| Some(it.caches()?.list(&it.namespace, share)));
+            json(rows.flatten())?
         }
         Verb::Flush => {
             let entries = cached();

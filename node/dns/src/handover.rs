@@ -23,10 +23,17 @@ const ZONE: u8 = b'Z';
 /// A UDP and a TCP socket for each interface and address.
 type Inherited = Vec<[OwnedFd; 2]>;
 
+/// What the running server sends.
+struct Transfer {
+    sockets: Inherited,
+    /// The encoded snapshot.
+    zone: Vec<u8>,
+}
+
 /// Ends the server that uses `dir`, if one runs.
 ///
 /// # Errors
-/// The server cannot be signalled.
+/// The server cannot be signaled.
 pub fn stop(dir: &Path) -> io::Result<()> {
     connect(dir)?.map_or(Ok(()), |(_, server)| server.terminate())
 }
@@ -46,18 +53,25 @@ pub(crate) fn take_over(
     // Otherwise two new servers could both take over from the same one.
     let lock = File::open(dir)?;
     lock.lock()?;
+
     let running = connect(dir)?.map(|(stream, server)| (receive(&stream), server));
-    load(if let Some((Ok((_, zone)), _)) = &running {
-        zone
-    } else {
-        &[]
-    });
+    let snapshot: &[u8] = match &running {
+        Some((Ok(transfer), _)) => &transfer.zone,
+        _ => &[],
+    };
+    load(snapshot);
+
     let path = dir.join(SOCKET_FILE);
     let _missing = fs::remove_file(&path);
     let listener = UnixListener::bind(path)?;
+
     let sockets = match running {
         None => Vec::new(),
-        Some((Ok((sockets, _)), server)) => server.terminate().map(|()| sockets)?,
+        Some((Ok(transfer), server)) => {
+            server.terminate()?;
+            transfer.sockets
+        }
+        // A server that hangs would ignore SIGTERM, and keep the port.
         Some((Err(error), server)) => {
             tracing::warn!(
                 %error,
@@ -88,18 +102,20 @@ pub(crate) fn send(
     )
 }
 
-fn receive(stream: &UnixStream) -> io::Result<(Inherited, Vec<u8>)> {
+fn receive(stream: &UnixStream) -> io::Result<Transfer> {
     let (sockets, mut rest) = receive_sockets(stream, ZONE)?;
     let mut zone = Vec::new();
-    rest.read_to_end(&mut zone).map(|_| (sockets, zone))
+    rest.read_to_end(&mut zone)?;
+    Ok(Transfer { sockets, zone })
 }
 
 /// A connection to the running server, and its process.
 fn connect(dir: &Path) -> io::Result<Option<(UnixStream, Peer)>> {
-    let stream = skep_handover::connect(&dir.join(SOCKET_FILE))?;
-    stream
-        .map(|stream| Peer::of(&stream).map(|server| (stream, server)))
-        .transpose()
+    let Some(stream) = skep_handover::connect(&dir.join(SOCKET_FILE))? else {
+        return Ok(None);
+    };
+    let server = Peer::of(&stream)?;
+    Ok(Some((stream, server)))
 }
 
 #[cfg(test)]

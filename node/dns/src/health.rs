@@ -45,7 +45,10 @@ pub(crate) struct Health {
 pub(crate) struct CountingProvider(TokioRuntimeProvider);
 
 #[derive(Clone)]
-pub(crate) struct CountingConnection(SocketAddr, DnsExchange<TokioRuntimeProvider>);
+pub(crate) struct CountingConnection {
+    server: SocketAddr,
+    inner: DnsExchange<TokioRuntimeProvider>,
+}
 
 /// Forgets all servers but these, and checks the suspect ones in the background.
 pub(crate) fn check(defaults: impl Iterator<Item = SocketAddr>, stubs: &[Stub]) {
@@ -54,30 +57,32 @@ pub(crate) fn check(defaults: impl Iterator<Item = SocketAddr>, stubs: &[Stub]) 
             .iter()
             .map(|server| (*server, stub.domain.to_ascii()))
     });
+    let of_root = defaults.map(|server| (server, ".".to_owned()));
+
+    // Servers are updated in place, so that those that remain keep their counters.
     let mut servers = SERVERS.lock();
-    servers
-        .values_mut()
-        .for_each(|health| health.domains.clear());
-    for (server, domain) in defaults
-        .map(|server| (server, ".".to_owned()))
-        .chain(of_stubs)
-    {
+    for health in servers.values_mut() {
+        health.domains.clear();
+    }
+    for (server, domain) in of_root.chain(of_stubs) {
         servers.entry(server).or_default().domains.push(domain);
     }
     servers.retain(|_, health| !health.domains.is_empty());
+
     for (&server, _) in servers.iter().filter(|(_, health)| health.is_suspect) {
-        tokio::spawn(async move {
-            let answers = matches!(
-                tokio::time::timeout(CHECK_TIMEOUT, probe(server)).await,
-                Ok(Ok(()))
-            );
-            update(server, |health| {
-                health.failed_checks += u64::from(!answers);
-                health.is_suspect &= !answers;
-                health.is_up = Some(!health.is_suspect);
-            });
-        });
+        tokio::spawn(check_server(server));
     }
+}
+
+async fn check_server(server: SocketAddr) {
+    let probed = tokio::time::timeout(CHECK_TIMEOUT, probe(server)).await;
+    let has_answered = matches!(probed, Ok(Ok(())));
+    update(server, |health| {
+        health.failed_checks += u64::from(!has_answered);
+        // A response to a real query during the check also clears the suspicion.
+        health.is_suspect &= !has_answered;
+        health.is_up = Some(!health.is_suspect);
+    });
 }
 
 pub(crate) fn servers() -> BTreeMap<SocketAddr, Health> {
@@ -100,6 +105,7 @@ pub(crate) fn report() -> Vec<report::Upstream> {
 }
 
 fn update(server: SocketAddr, change: impl FnOnce(&mut Health)) {
+    // The server may have been removed while a request was in flight.
     if let Some(health) = SERVERS.lock().get_mut(&server) {
         change(health);
     }
@@ -115,6 +121,7 @@ async fn probe(server: SocketAddr) -> io::Result<()> {
     let query = Message::query()
         .add_query(Query::query(Name::root(), RecordType::NS))
         .to_vec();
+
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(&query.map_err(io::Error::other)?).await?;
@@ -133,11 +140,9 @@ impl ConnectionProvider for CountingProvider {
         context: &PoolContext,
     ) -> Result<Self::FutureConn, NetError> {
         let server = SocketAddr::new(ip, config.port);
-        Ok(self
-            .0
-            .new_connection(ip, config, context)?
-            .map_ok(move |inner| CountingConnection(server, inner))
-            .boxed())
+        let connecting = self.0.new_connection(ip, config, context)?;
+        let counting = connecting.map_ok(move |inner| CountingConnection { server, inner });
+        Ok(counting.boxed())
     }
 
     fn runtime_provider(&self) -> &TokioRuntimeProvider {
@@ -150,22 +155,21 @@ impl DnsHandle for CountingConnection {
     type Runtime = TokioRuntimeProvider;
 
     fn send(&self, request: DnsRequest) -> Self::Response {
-        let server = self.0;
+        let server = self.server;
         let began = Instant::now();
         update(server, |health| {
             health.requests += 1;
             health.is_suspect = true;
         });
+
         let count = move |response: &DnsResponse| {
             update(server, |health| {
-                health.responses.count(
-                    response.response_code.into(),
-                    micros(began.elapsed()),
-                    true,
-                );
-                (health.is_suspect, health.is_up) = (false, Some(true));
+                let code = response.response_code.into();
+                health.responses.count(code, micros(began.elapsed()), true);
+                health.is_suspect = false;
+                health.is_up = Some(true);
             });
         };
-        self.1.send(request).inspect_ok(count).boxed()
+        self.inner.send(request).inspect_ok(count).boxed()
     }
 }

@@ -152,23 +152,28 @@ async fn serve_udp(sockets: &Arc<Sockets>, client: &Arc<Client>, stop: &Cancella
     let mut waiting = JoinSet::new();
     // Whether several queries were queued last time. If not, the answer is not batched.
     let mut is_busy = false;
+
     loop {
+        // Finished tasks hold memory until they are joined.
         while waiting.try_join_next().is_some() {}
         let mut received = tokio::select! {
+            // After a handover, queued queries are left to the new server.
             biased;
             () = &mut stopped => break,
             received = socket.recv_from(&mut buffer) => received,
         };
+
         let mut answered = 0;
         let began = Instant::now();
         while let Ok((len, from)) = received {
-            let (step, exchange) =
-                client.answer(buffer.get(..len).unwrap_or_default(), Transport::Udp, began);
+            let query = buffer.get(..len).unwrap_or_default();
+            let (step, exchange) = client.answer(query, Transport::Udp, began);
             match step {
                 Step::Send(answer) if is_busy => outbox.add(from, &answer),
                 Step::Send(answer) => send(socket, &answer, from).await,
                 Step::Nothing => {}
-                Step::Ask(request) => {
+                // In its own task, so that the pod's other queries do not wait for it.
+                Step::Forward(request) => {
                     let sockets = Arc::clone(sockets);
                     let client = Arc::clone(client);
                     waiting.spawn(async move {
@@ -178,12 +183,14 @@ async fn serve_udp(sockets: &Arc<Sockets>, client: &Arc<Client>, stop: &Cancella
                     });
                 }
             }
+
             answered += 1;
             if answered == TURN_LEN_MAX || exchange.took > TURN_TIME_MAX {
                 break;
             }
             received = socket.try_recv_from(&mut buffer);
         }
+
         outbox.send(socket).await;
         is_busy = answered > 1;
         client.end_turn(began).await;
@@ -199,6 +206,7 @@ async fn serve_udp(sockets: &Arc<Sockets>, client: &Arc<Client>, stop: &Cancella
             }
         }
     }
+
     while waiting.join_next().await.is_some() {}
 }
 
@@ -210,6 +218,7 @@ async fn serve_tcp(listener: &TcpListener, client: &Arc<Client>, stop: &Cancella
             &CancellationToken::new(),
         )
     });
+
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -226,6 +235,7 @@ async fn serve_tcp(listener: &TcpListener, client: &Arc<Client>, stop: &Cancella
             () = stop.cancelled() => break,
         }
     }
+
     while connections.join_next().await.is_some() {}
 }
 
@@ -238,23 +248,24 @@ async fn serve_connection(mut stream: Socket, client: &Client) -> io::Result<()>
             io::Result::Ok(question)
         };
         let question = tokio::time::timeout(IDLE_MAX, read).await??;
+
         let (step, exchange) = client.answer(&question, Transport::Tcp, Instant::now());
         client.end_turn(exchange.began).await;
         let answer = match step {
             Step::Send(answer) => Some(answer),
-            Step::Ask(request) => {
-                client
-                    .resolve(&request, stream.connection().peer().ip(), exchange)
-                    .await
+            Step::Forward(request) => {
+                let peer = stream.connection().peer().ip();
+                client.resolve(&request, peer, exchange).await
             }
             Step::Nothing => None,
         };
+        // Without an answer, the client would wait for its timeout. Closing ends that.
         let Some(answer) = answer else { return Ok(()) };
+
         let len = u16::try_from(answer.len()).map_err(io::Error::other)?;
         let write = async {
-            stream
-                .write_all(&[&len.to_be_bytes()[..], &answer].concat())
-                .await?;
+            let message = [&len.to_be_bytes()[..], &answer].concat();
+            stream.write_all(&message).await?;
             stream.flush().await
         };
         tokio::time::timeout(IDLE_MAX, write).await??;
@@ -265,7 +276,7 @@ async fn serve_connection(mut stream: Socket, client: &Client) -> io::Result<()>
 enum Step {
     Send(Vec<u8>),
     /// The query must be forwarded to upstream servers.
-    Ask(Request),
+    Forward(Request),
     Nothing,
 }
 
@@ -289,6 +300,7 @@ impl Client {
         // This only reads the zone, and each entry of the cache is written in one step.
         let step =
             skep_supervisor::catch(|| self.look_up(message, transport)).unwrap_or(Step::Nothing);
+
         let exchange = Exchange {
             transport,
             forwarded: false,
@@ -298,27 +310,33 @@ impl Client {
         match &step {
             Step::Send(answer) => self.log.record(answer, exchange),
             Step::Nothing => metrics::count(&metrics::IGNORED),
-            Step::Ask(_) => {}
+            // `resolve` records it, once it has the answer.
+            Step::Forward(_) => {}
         }
         (step, exchange)
     }
 
     fn look_up(&self, message: &[u8], transport: Transport) -> Step {
-        let (version, known) = self.resolver.known();
+        let (version, cache) = self.resolver.answer_cache();
+        // An answer that was cached for UDP may be truncated.
         if transport == Transport::Udp
-            && let Some(answer) = known.get(message, version)
+            && let Some(answer) = cache.get(message, version)
         {
             return Step::Send(answer);
         }
-        drop(known);
+        // The lock is taken again below, to insert.
+        drop(cache);
+
         let request = match decode(message, transport) {
             Decoded::Request(request) => request,
             Decoded::Refusal(answer) => return Step::Send(answer),
             Decoded::Nothing => return Step::Nothing,
         };
+
         let Some(reply) = self.resolver.answer(&request.query, &self.search) else {
-            return Step::Ask(request);
+            return Step::Forward(request);
         };
+
         // A missing name may exist for a pod with another search list. Multiple records are
         // rotated.
         let is_constant = reply.code == ResponseCode::NoError && reply.answers.len() < 2;
@@ -326,7 +344,8 @@ impl Client {
             return Step::Nothing;
         };
         if transport == Transport::Udp && is_constant {
-            self.resolver.known().1.insert(message, &answer, version);
+            let (_, mut cache) = self.resolver.answer_cache();
+            cache.insert(message, &answer, version);
         }
         Step::Send(answer)
     }
@@ -356,19 +375,16 @@ impl Client {
                     .unwrap_or_else(|| Reply::empty(ResponseCode::ServFail))
             }
         };
-        self.resolver
-            .policy
-            .iter()
-            .for_each(|policy| policy.record(from, &reply));
-        encode(request, reply).inspect(|answer| {
-            self.log.record(
-                answer,
-                Exchange {
-                    took: exchange.began.elapsed(),
-                    ..exchange
-                },
-            );
-        })
+
+        // The kernel must allow the addresses before the pod can connect to them.
+        if let Some(policy) = &self.resolver.policy {
+            policy.record(from, &reply);
+        }
+
+        let answer = encode(request, reply)?;
+        exchange.took = exchange.began.elapsed();
+        self.log.record(&answer, exchange);
+        Some(answer)
     }
 }
 
@@ -404,7 +420,7 @@ mod tests {
         ] {
             let mut question = Message::query();
             question.add_query(Query::query(name.parse().unwrap(), RecordType::A));
-            let (Step::Ask(request), exchange) =
+            let (Step::Forward(request), exchange) =
                 client.answer(&question.to_vec().unwrap(), Transport::Udp, Instant::now())
             else {
                 panic!()

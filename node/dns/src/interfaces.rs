@@ -83,11 +83,13 @@ impl Interfaces {
             .chain([&own])
             .map(|interface| (interface.name.as_str(), interface))
             .collect();
+
         // An interface's task only ends by a panic. Its sockets are then reopened.
         self.served.retain(|name, served| {
             wanted.get(name.as_str()) == Some(&&served.interface)
                 && served.tasks.try_join_next().is_none()
         });
+
         for (name, interface) in wanted {
             if self.served.contains_key(name) {
                 continue;
@@ -105,6 +107,8 @@ impl Interfaces {
                 }
             }
         }
+
+        // The remaining sockets belong to pods that were deleted during the handover.
         self.inherited.clear();
     }
 
@@ -131,6 +135,8 @@ impl Interfaces {
             pod: name,
             search,
         } = pod;
+
+        // The pods of a namespace share one resolver, and with it their caches.
         let shared = self
             .served
             .values()
@@ -139,6 +145,7 @@ impl Interfaces {
         let resolver = shared
             .cloned()
             .unwrap_or_else(|| self.resolver.for_namespace(namespace));
+
         let mut served = Served {
             interface: pod.clone(),
             resolver,
@@ -149,10 +156,15 @@ impl Interfaces {
             .iter()
             .filter_map(|domain| absolute(domain))
             .collect();
+
         for &address in &self.addresses {
-            let inherited = self.inherited.remove(&(interface.to_owned(), address));
-            let sockets =
-                Arc::new(inherited.map_or_else(|| Sockets::open(interface, address), Ok)?);
+            // An inherited socket still has the queries that arrived during the handover.
+            let sockets = match self.inherited.remove(&(interface.to_owned(), address)) {
+                Some(inherited) => inherited,
+                None => Sockets::open(interface, address)?,
+            };
+            let sockets = Arc::new(sockets);
+
             let log = self.logs.open(namespace, name);
             let stop = self.stop.child_token();
             served.tasks.spawn(serve(

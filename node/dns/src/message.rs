@@ -75,9 +75,11 @@ pub(crate) fn decode(bytes: &[u8], transport: Transport) -> Decoded {
     let Ok(Header { metadata, .. }) = Header::read(&mut BinDecoder::new(bytes)) else {
         return Decoded::Nothing;
     };
+    // Answering a response could start an endless exchange with another server.
     if metadata.message_type != MessageType::Query {
         return Decoded::Nothing;
     }
+
     let refuse = |code, edns| {
         let mut message = response(&metadata, code);
         message.edns = edns;
@@ -89,24 +91,25 @@ pub(crate) fn decode(bytes: &[u8], transport: Transport) -> Decoded {
     let Ok(message) = Message::from_vec(bytes) else {
         return refuse(ResponseCode::FormErr, None);
     };
-    if message
-        .edns
-        .as_ref()
-        .is_some_and(|edns| edns.version() != 0)
-    {
+    // RFC 6891, 6.1.3: the response names the highest version that is supported.
+    let edns_version = message.edns.as_ref().map_or(0, Edns::version);
+    if edns_version != 0 {
         return refuse(ResponseCode::BADVERS, Some(own_edns()));
     }
+
     let payload = message.max_payload();
     let has_edns = message.edns.is_some();
     let queries = message.queries;
+    // RFC 9619: a query has one question.
     let Ok([query]) = <[Query; 1]>::try_from(queries) else {
         return refuse(ResponseCode::FormErr, None);
     };
-    if query.query_class() != DNSClass::IN
-        || matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR)
-    {
+    // A zone transfer would list the Services of all namespaces.
+    let is_transfer = matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR);
+    if query.query_class() != DNSClass::IN || is_transfer {
         return refuse(ResponseCode::Refused, None);
     }
+
     let answer_len_max = match transport {
         Transport::Udp => payload.clamp(PAYLOAD_MIN, PAYLOAD_MAX),
         Transport::Tcp => u16::MAX,
@@ -128,7 +131,9 @@ pub(crate) fn encode(request: &Request, reply: Reply) -> Option<Vec<u8>> {
     message.answers = reply.answers;
     message.authorities = reply.authorities;
     message.additionals = reply.additionals;
+    // RFC 6891, 7: only a client that has sent EDNS may get it.
     message.edns = request.has_edns.then(own_edns);
+
     let mut bytes = emit(&message, request.answer_len_max)?;
     if is_truncated(&bytes) && !message.additionals.is_empty() {
         // Clients can do without the additional records.

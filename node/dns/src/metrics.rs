@@ -21,6 +21,23 @@ pub(crate) fn count(counter: &AtomicU64) {
 
 pub(crate) fn encode(sums: &Sums, cache_entries: usize) -> String {
     let mut text = String::new();
+    write_queries(&mut text, sums);
+    write_counters(&mut text);
+
+    let entries = [Sample::new("", cache_entries as f64)];
+    write_metric(
+        &mut text,
+        "skep_dns_cache_entries",
+        "gauge",
+        "Cached answers of upstream servers",
+        entries,
+    );
+
+    write_upstreams(&mut text);
+    text
+}
+
+fn write_queries(text: &mut String, sums: &Sums) {
     let requests = ["udp", "tcp"]
         .into_iter()
         .zip(sums.requests)
@@ -34,26 +51,31 @@ pub(crate) fn encode(sums: &Sums, cache_entries: usize) -> String {
             })
         });
     write_metric(
-        &mut text,
+        text,
         "skep_dns_requests_total",
         "counter",
         "Answered DNS queries",
         requests,
     );
+
     write_metric(
-        &mut text,
+        text,
         "skep_dns_responses_total",
         "counter",
         "DNS responses",
         by_code(None, &sums.responses),
     );
+
     let help = "Time from reading a DNS query until its answer is ready";
     write_durations(
-        &mut text,
+        text,
         "skep_dns_request_duration_seconds",
         help,
         &[(String::new(), &sums.responses)],
     );
+}
+
+fn write_counters(text: &mut String) {
     for (name, help, counter) in [
         (
             "skep_dns_cache_hits_total",
@@ -76,24 +98,9 @@ pub(crate) fn encode(sums: &Sums, cache_entries: usize) -> String {
             &IGNORED,
         ),
     ] {
-        write_metric(
-            &mut text,
-            name,
-            "counter",
-            help,
-            [Sample::new("", counter.load(Ordering::Relaxed) as f64)],
-        );
+        let value = Sample::new("", counter.load(Ordering::Relaxed) as f64);
+        write_metric(text, name, "counter", help, [value]);
     }
-    let entries = [Sample::new("", cache_entries as f64)];
-    write_metric(
-        &mut text,
-        "skep_dns_cache_entries",
-        "gauge",
-        "Cached answers of upstream servers",
-        entries,
-    );
-    write_upstreams(&mut text);
-    text
 }
 
 fn write_upstreams(text: &mut String) {
@@ -109,6 +116,7 @@ fn write_upstreams(text: &mut String) {
             ))
         })
     };
+
     let help = "Queries sent to an upstream server";
     write_metric(
         text,
@@ -117,6 +125,7 @@ fn write_upstreams(text: &mut String) {
         help,
         each(|it| Some(it.requests)),
     );
+
     let help = "Health checks that an upstream server did not answer";
     write_metric(
         text,
@@ -125,6 +134,7 @@ fn write_upstreams(text: &mut String) {
         help,
         each(|it| Some(it.failed_checks)),
     );
+
     let help = "Whether an upstream server responds";
     write_metric(
         text,
@@ -133,6 +143,7 @@ fn write_upstreams(text: &mut String) {
         help,
         each(|it| it.is_up.map(u64::from)),
     );
+
     let responses = servers
         .iter()
         .flat_map(|(to, health)| by_code(Some(to), &health.responses));
@@ -143,6 +154,7 @@ fn write_upstreams(text: &mut String) {
         "Responses of an upstream server",
         responses,
     );
+
     let all: Vec<_> = servers
         .iter()
         .map(|(to, health)| (labels([("to", to.as_str())]), &health.responses))
@@ -167,6 +179,7 @@ fn by_code(to: Option<&str>, tally: &Tally) -> Vec<Sample> {
 fn write_durations(text: &mut String, name: &str, help: &str, all: &[(String, &Tally)]) {
     let buckets = |tally: &Tally| -> Vec<(f64, u64)> {
         let bound = |at| bound_us(at).map_or(f64::INFINITY, |bound| bound as f64 / 1e6);
+        // Prometheus' buckets are cumulative.
         (0..tally.latency.len())
             .map(|at| (bound(at), tally.latency.iter().take(at + 1).sum()))
             .collect()
@@ -176,6 +189,7 @@ fn write_durations(text: &mut String, name: &str, help: &str, all: &[(String, &T
         .map(|(labels, tally)| (labels.clone(), buckets(tally)))
         .collect();
     write_histograms(text, name, help, &histograms);
+
     for (labels, tally) in all {
         text.push_str(&format!(
             "{name}_sum{{{labels}}} {}\n",

@@ -23,11 +23,8 @@ struct Group {
 
 impl Outbox {
     pub(crate) fn add(&mut self, client: SocketAddr, answer: &[u8]) {
-        match self
-            .0
-            .iter_mut()
-            .find(|group| group.client == client && group.len == answer.len())
-        {
+        let fits = |group: &&mut Group| group.client == client && group.len == answer.len();
+        match self.0.iter_mut().find(fits) {
             Some(group) => group.answers.extend_from_slice(answer),
             None => self.0.push(Group {
                 client,
@@ -40,9 +37,11 @@ impl Outbox {
     /// Sends all answers.
     pub(crate) async fn send(&mut self, socket: &UdpSocket) {
         for group in self.0.drain(..) {
-            if group.answers.len() > group.len && group.send_as_one(socket).is_ok() {
+            let has_several = group.answers.len() > group.len;
+            if has_several && group.send_as_one(socket).is_ok() {
                 continue;
             }
+            // A failed batch has sent nothing, so no answer is sent twice.
             for answer in group.answers.chunks(group.len.max(1)) {
                 send(socket, answer, group.client).await;
             }
@@ -56,13 +55,13 @@ impl Group {
     fn send_as_one(&self, socket: &UdpSocket) -> io::Result<()> {
         let len = u16::try_from(self.len).map_err(io::Error::other)?;
         let answers = [IoSlice::new(&self.answers)];
-        let divide = [ControlMessage::UdpGsoSegments(&len)];
+        let segment_size = [ControlMessage::UdpGsoSegments(&len)];
         let client = SockaddrStorage::from(self.client);
         let send = || {
             Ok(sendmsg(
                 socket.as_raw_fd(),
                 &answers,
-                &divide,
+                &segment_size,
                 MsgFlags::empty(),
                 Some(&client),
             )?)

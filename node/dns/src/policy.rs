@@ -36,13 +36,14 @@ impl Policy {
 
     /// Call it before the client gets the reply.
     pub(crate) fn record(&self, client: IpAddr, reply: &Reply) {
-        let Some((name, text)) = reply
-            .forwarded
-            .as_ref()
-            .and_then(|name| Some((name, text(name)?)))
-        else {
+        // Policies select only external names by domain.
+        let Some(name) = &reply.forwarded else {
             return;
         };
+        let Some(text) = text(name) else {
+            return;
+        };
+
         let addresses = addresses(name, &reply.answers, self.ttl_min_s);
         if !addresses.is_empty()
             && let Err(error) = self.recorder.lock().record(client, &text, &addresses)
@@ -72,12 +73,8 @@ fn text(name: &Name) -> Option<String> {
             .ok()
             .filter(|label| !label.contains('.'))
     });
-    Some(
-        labels
-            .collect::<Option<Vec<_>>>()?
-            .join(".")
-            .to_ascii_lowercase(),
-    )
+    let labels: Vec<&str> = labels.collect::<Option<_>>()?;
+    Some(labels.join(".").to_ascii_lowercase())
 }
 
 /// The addresses at the end of a name's CNAME chain, and for how many seconds they are allowed.
@@ -90,6 +87,7 @@ fn addresses<'a>(mut name: &'a Name, answers: &'a [Record], ttl_min_s: u32) -> V
         let Some(target) = alias else { break };
         name = target;
     }
+
     // The kernel's clock has whole seconds, so one is added.
     let address = |record: &Record| {
         Some((

@@ -17,19 +17,41 @@ static LAST_REPORT: Mutex<Option<[f64; 2]>> = Mutex::new(None);
 /// Estimates the entries of a resolver's cache, which does not expose them. Holds each answer with
 /// its time and TTL, by the hash of its query.
 #[derive(Default)]
-pub(crate) struct CacheUsage(Mutex<HashMap<u64, (Instant, Duration, Arc<Answer>)>>);
+pub(crate) struct CacheUsage(Mutex<HashMap<u64, Entry>>);
+
+struct Entry {
+    cached_at: Instant,
+    ttl: Duration,
+    answer: Arc<Answer>,
+}
+
+impl Entry {
+    fn has_expired(&self, now: Instant) -> bool {
+        now - self.cached_at >= self.ttl
+    }
+}
 
 impl CacheUsage {
     pub(crate) fn record(&self, query: impl Hash, ttl: Duration, answer: impl FnOnce() -> Answer) {
         let mut answers = self.0.lock();
-        if (answers.len() as u64) < CACHE_LEN_MAX {
-            let hash = answers.hasher().hash_one(query);
-            if answers
-                .get(&hash)
-                .is_none_or(|(at, ttl, _)| at.elapsed() >= *ttl)
-            {
-                answers.insert(hash, (Instant::now(), ttl, Arc::new(answer())));
-            }
+        // The real cache holds no more either.
+        if answers.len() as u64 >= CACHE_LEN_MAX {
+            return;
+        }
+
+        let hash = answers.hasher().hash_one(query);
+        let now = Instant::now();
+        // Cache hits are recorded too, and must not extend the entry's life.
+        if answers
+            .get(&hash)
+            .is_none_or(|entry| entry.has_expired(now))
+        {
+            let entry = Entry {
+                cached_at: now,
+                ttl,
+                answer: Arc::new(answer()),
+            };
+            answers.insert(hash, entry);
         }
     }
 
@@ -37,7 +59,7 @@ impl CacheUsage {
     pub(crate) fn sweep(&self) -> usize {
         let mut answers = self.0.lock();
         let now = Instant::now();
-        answers.retain(|_, (at, ttl, _)| now - *at < *ttl);
+        answers.retain(|_, entry| !entry.has_expired(now));
         answers.len()
     }
 
@@ -45,12 +67,11 @@ impl CacheUsage {
     pub(crate) fn list(&self) -> Vec<(Arc<Answer>, u64)> {
         let answers = self.0.lock();
         let now = Instant::now();
-        answers
-            .values()
-            .filter_map(|(at, ttl, answer)| {
-                Some((Arc::clone(answer), ttl.checked_sub(now - *at)?.as_secs()))
-            })
-            .collect()
+        let unexpired = answers.values().filter_map(|entry| {
+            let remaining = entry.ttl.checked_sub(now - entry.cached_at)?;
+            Some((Arc::clone(&entry.answer), remaining.as_secs()))
+        });
+        unexpired.collect()
     }
 }
 

@@ -84,15 +84,15 @@ impl Process {
     pub async fn start(options: Options, interfaces: Vec<PodInterface>) -> io::Result<Self> {
         let (child, input, output) = skep_handover::spawn(NAME, skep_handover::own_binary(NAME))?;
         tokio::spawn(read_reports(output));
+
         let mut process = Self { child, input };
         let log_filter = format!("warn,skep_dns={}", LevelFilter::current());
-        process
-            .send(&Start {
-                options,
-                interfaces,
-                log_filter,
-            })
-            .await?;
+        let start = Start {
+            options,
+            interfaces,
+            log_filter,
+        };
+        process.send(&start).await?;
         Ok(process)
     }
 

@@ -34,22 +34,33 @@ const ANSWER_LEN_MAX: usize = 320;
 /// The addresses that are shown for an answer.
 const ADDRESSES_MAX: usize = 8;
 const HEADER_LEN: usize = 12;
+/// Offsets in the header (RFC 1035, 4.1.1).
+const FLAGS_AT: usize = 2;
+const QUESTION_COUNT_AT: usize = 4;
+const ANSWER_COUNT_AT: usize = 6;
 /// The record types that metrics distinguish: A, AAAA, SRV, PTR, TXT, CNAME, MX, NS, SOA, HTTPS.
 pub(crate) const TYPES: [u16; 10] = [1, 28, 33, 12, 16, 5, 15, 2, 6, 65];
 
 /// The logs of all pods.
 pub(crate) struct QueryLogs {
+    started: Instant,
     /// The origin of cursors, which therefore keep rising when a new server takes over.
-    started: (Instant, u64),
+    started_unix_us: u64,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// By pod, each with the time since when it has no interface.
-    pods: BTreeMap<String, (Arc<PodLog>, Option<Instant>)>,
+    /// By `namespace/name`.
+    pods: BTreeMap<String, Pod>,
     /// The sums of the removed logs.
     removed: Sums,
+}
+
+struct Pod {
+    log: Arc<PodLog>,
+    /// Since when the pod has no interface.
+    deleted_at: Option<Instant>,
 }
 
 /// The counters behind the metrics.
@@ -97,7 +108,8 @@ struct Entry {
 impl QueryLogs {
     pub(crate) fn new() -> Self {
         Self {
-            started: (Instant::now(), unix_time_us()),
+            started: Instant::now(),
+            started_unix_us: unix_time_us(),
             state: Mutex::default(),
         }
     }
@@ -114,27 +126,35 @@ impl QueryLogs {
             pod: pod.clone(),
             tables: Mutex::default(),
         };
+
         let mut state = self.state.lock();
-        let (log, deleted) = state.pods.entry(pod).or_insert((Arc::new(new), None));
-        *deleted = None;
-        Arc::clone(log)
+        let pod = state.pods.entry(pod).or_insert(Pod {
+            log: Arc::new(new),
+            deleted_at: None,
+        });
+        // A pod that returns under its name, as in a StatefulSet, continues its log.
+        pod.deleted_at = None;
+        Arc::clone(&pod.log)
     }
 
     /// Removes the logs of pods that were deleted long ago, or before too many others.
     pub(crate) fn sweep(&self, now: Instant) {
         let State { pods, removed } = &mut *self.state.lock();
+        // The tasks of an interface hold the other references.
         let unused = pods
             .values_mut()
-            .filter(|(log, _)| Arc::strong_count(log) == 1);
+            .filter(|pod| Arc::strong_count(&pod.log) == 1);
         let mut deleted: Vec<_> = unused
-            .map(|(log, since)| (*since.get_or_insert(now), Arc::clone(log)))
+            .map(|pod| (*pod.deleted_at.get_or_insert(now), Arc::clone(&pod.log)))
             .collect();
         deleted.sort_by_key(|(since, _)| Reverse(*since));
+
         let mut counts = HashMap::<&str, usize>::new();
         for (since, log) in &deleted {
             let count = counts.entry(&log.namespace).or_default();
             *count += 1;
             if *count > DELETED_PODS_MAX || now - *since >= DELETED_AGE_MAX {
+                // Prometheus' counters must not decrease.
                 log.add_to(removed);
                 pods.remove(&log.pod);
             }
@@ -145,10 +165,9 @@ impl QueryLogs {
     pub(crate) fn sums(&self) -> Sums {
         let state = self.state.lock();
         let mut sums = state.removed.clone();
-        state
-            .pods
-            .values()
-            .for_each(|(log, _)| log.add_to(&mut sums));
+        for pod in state.pods.values() {
+            pod.log.add_to(&mut sums);
+        }
         sums
     }
 
@@ -156,19 +175,15 @@ impl QueryLogs {
     pub(crate) fn of(&self, namespace: Option<&str>) -> Vec<Arc<PodLog>> {
         let is_wanted =
             |log: &&Arc<PodLog>| namespace.is_none_or(|namespace| log.namespace == namespace);
-        self.state
-            .lock()
-            .pods
-            .values()
-            .map(|(log, _)| log)
-            .filter(is_wanted)
-            .cloned()
-            .collect()
+        let state = self.state.lock();
+        let logs = state.pods.values().map(|pod| &pod.log);
+        logs.filter(is_wanted).cloned().collect()
     }
 
     /// The recent queries after a cursor, oldest first.
     pub(crate) fn queries(&self, namespace: Option<&str>, after: u64) -> Vec<report::Query> {
-        let (started, origin) = self.started;
+        let started = self.started;
+        let origin = self.started_unix_us;
         let now_us = unix_time_us();
         let cursor = |entry: &Entry| {
             origin + micros((entry.exchange.began - started).saturating_add(entry.exchange.took))
@@ -177,36 +192,31 @@ impl QueryLogs {
         let until = origin + micros(started.elapsed());
         // The clock was set back between two servers.
         let after = if after > until { 0 } else { after };
+
         let mut rows = Vec::new();
         for log in self.of(namespace) {
             let is_new = |entry: &&Entry| (after + 1..=until).contains(&cursor(entry));
-            let entries: Vec<Entry> = log
-                .tables
-                .lock()
-                .recent
-                .iter()
-                .filter(is_new)
-                .cloned()
-                .collect();
-            rows.extend(entries.iter().map(|entry| {
-                report::Query {
-                    time_us: now_us.saturating_sub(until - cursor(entry)),
-                    cursor: cursor(entry),
-                    number: entry.number,
-                    namespace: log.namespace.clone(),
-                    pod: log.pod.clone(),
-                    protocol: if entry.exchange.transport == Transport::Udp {
-                        "UDP"
-                    } else {
-                        "TCP"
-                    }
-                    .to_owned(),
-                    forwarded: entry.exchange.forwarded,
-                    latency_us: micros(entry.exchange.took),
-                    answer: decode(&entry.answer),
-                }
+            // Copied, so that the pod's queries do not wait while the answers are decoded.
+            let tables = log.tables.lock();
+            let entries: Vec<Entry> = tables.recent.iter().filter(is_new).cloned().collect();
+            drop(tables);
+
+            rows.extend(entries.iter().map(|entry| report::Query {
+                time_us: now_us.saturating_sub(until - cursor(entry)),
+                cursor: cursor(entry),
+                number: entry.number,
+                namespace: log.namespace.clone(),
+                pod: log.pod.clone(),
+                protocol: match entry.exchange.transport {
+                    Transport::Udp => "UDP".to_owned(),
+                    Transport::Tcp => "TCP".to_owned(),
+                },
+                forwarded: entry.exchange.forwarded,
+                latency_us: micros(entry.exchange.took),
+                answer: decode(&entry.answer),
             }));
         }
+
         rows.sort_by_key(|row| row.cursor);
         rows
     }
@@ -216,6 +226,7 @@ impl PodLog {
     /// Records an encoded answer of this server.
     pub(crate) fn record(&self, answer: &[u8], exchange: Exchange) {
         let tables = &mut *self.tables.lock();
+        // Reusing the oldest entry's buffer saves an allocation.
         let oldest = if tables.recent.len() == POD_QUERIES_MAX {
             tables.recent.pop_front()
         } else {
@@ -225,20 +236,16 @@ impl PodLog {
         kept.clear();
         kept.extend_from_slice(answer.get(..ANSWER_LEN_MAX).unwrap_or(answer));
 
+        // A rejection has no question.
         let (end, kind) = question(answer).unwrap_or((HEADER_LEN, 0));
         let [udp, tcp] = &mut tables.rest.requests;
-        let requests = if exchange.transport == Transport::Udp {
-            udp
-        } else {
-            tcp
+        let requests = match exchange.transport {
+            Transport::Udp => udp,
+            Transport::Tcp => tcp,
         };
-        increment(
-            requests,
-            TYPES
-                .iter()
-                .position(|known| *known == kind)
-                .unwrap_or(TYPES.len()),
-        );
+        let position = TYPES.iter().position(|known| *known == kind);
+        increment(requests, position.unwrap_or(TYPES.len()));
+
         // The lengths of labels are below 64, so they are not letters.
         let name = kept.get_mut(HEADER_LEN..end).unwrap_or_default();
         name.make_ascii_lowercase();
@@ -249,6 +256,7 @@ impl PodLog {
             Some(tally) => count(tally),
             None => count(tables.insert(name)),
         }
+
         tables.recorded += 1;
         tables.recent.push_back(Entry {
             number: tables.recorded,
@@ -294,11 +302,9 @@ impl PodLog {
             sums.requests.as_flattened_mut(),
             tables.rest.requests.as_flattened(),
         );
-        tables
-            .names
-            .values()
-            .chain([&tables.rest.responses])
-            .for_each(|tally| sums.responses.add(tally));
+        for tally in tables.names.values().chain([&tables.rest.responses]) {
+            sums.responses.add(tally);
+        }
     }
 }
 
@@ -307,6 +313,8 @@ impl Tables {
         if name.is_empty() {
             return &mut self.rest.responses;
         }
+
+        // Evicting half at once spreads the cost of the scan over many queries.
         if self.names.len() == POD_NAMES_MAX {
             let mut counts: Vec<u64> = self.names.values().map(Tally::queries).collect();
             let median = *counts.select_nth_unstable(POD_NAMES_MAX / 2).1;
@@ -344,10 +352,8 @@ pub(crate) fn describe(
 fn decode(answer: &[u8]) -> report::Answer {
     let mut decoder = BinDecoder::new(answer);
     let query = question(answer).and_then(|_| {
-        decoder
-            .read_slice(HEADER_LEN)
-            .ok()
-            .and(Query::read(&mut decoder).ok())
+        decoder.read_slice(HEADER_LEN).ok()?;
+        Query::read(&mut decoder).ok()
     });
     let Some(query) = query else {
         return report::Answer {
@@ -355,7 +361,9 @@ fn decode(answer: &[u8]) -> report::Answer {
             ..Default::default()
         };
     };
-    let records: Vec<Record> = (0..word(answer, 6).unwrap_or(0))
+
+    // The kept part may end in the middle of a record.
+    let records: Vec<Record> = (0..word(answer, ANSWER_COUNT_AT).unwrap_or(0))
         .map_while(|_| Record::read(&mut decoder).ok())
         .collect();
     describe(query.name(), query.query_type(), code(answer), &records)
@@ -363,7 +371,7 @@ fn decode(answer: &[u8]) -> report::Answer {
 
 /// The end of the question's name, which is never compressed, and its type.
 fn question(answer: &[u8]) -> Option<(usize, u16)> {
-    word(answer, 4).filter(|questions| *questions > 0)?;
+    word(answer, QUESTION_COUNT_AT).filter(|questions| *questions > 0)?;
     let mut at = HEADER_LEN;
     loop {
         let len = usize::from(*answer.get(at)?);
@@ -376,9 +384,9 @@ fn question(answer: &[u8]) -> Option<(usize, u16)> {
 
 fn code(answer: &[u8]) -> u16 {
     const BADVERS: u16 = 16;
-    match word(answer, 2).unwrap_or(0) & 0xf {
+    match word(answer, FLAGS_AT).unwrap_or(0) & 0xf {
         // The only rejection whose code does not fit into the header.
-        0 if word(answer, 4) == Some(0) => BADVERS,
+        0 if word(answer, QUESTION_COUNT_AT) == Some(0) => BADVERS,
         code => code,
     }
 }

@@ -119,17 +119,16 @@ pub fn bound_us(bucket: usize) -> Option<u64> {
 impl Counts {
     /// Adds other queries.
     pub fn add(&mut self, other: &Self) {
+        // The counts come from other nodes, and may have any value.
         let add = |sum: &mut u64, count: u64| *sum = sum.saturating_add(count);
         add(&mut self.queries, other.queries);
         add(&mut self.forwarded, other.forwarded);
-        other
-            .codes
-            .iter()
-            .for_each(|(code, count)| add(self.codes.entry(code.clone()).or_default(), *count));
-        self.latency
-            .iter_mut()
-            .zip(other.latency)
-            .for_each(|(sum, count)| add(sum, count));
+        for (code, count) in &other.codes {
+            add(self.codes.entry(code.clone()).or_default(), *count);
+        }
+        for (sum, count) in self.latency.iter_mut().zip(other.latency) {
+            add(sum, count);
+        }
     }
 
     /// The latency bucket of a percentile. `None` without queries.

@@ -35,32 +35,49 @@ pub(crate) struct Resolver {
     /// The resolvers that [`Resolver::for_namespace`] has returned.
     children: Mutex<Vec<Weak<Self>>>,
     /// Created on first use, and again when the servers have changed.
-    upstreams: Mutex<Option<(Servers, Arc<Upstreams>)>>,
+    upstreams: Mutex<Option<CurrentUpstreams>>,
     stubs: Vec<Stub>,
     /// Counts answers with several records, to rotate them round-robin.
     turn: AtomicUsize,
-    known: Mutex<AnswerCache>,
+    answer_cache: Mutex<AnswerCache>,
     pub(crate) policy: Option<Arc<Policy>>,
 }
 
 type Servers = Arc<[SocketAddr]>;
 
+/// Upstreams, with the list of servers that they were created for.
+#[derive(Clone)]
+struct CurrentUpstreams {
+    servers: Servers,
+    upstreams: Arc<Upstreams>,
+}
+
+/// What the zone has for one of its names.
+#[allow(clippy::large_enum_variant, reason = "it lives as long as one query")]
+enum Local {
+    Reply(Reply),
+    /// A CNAME record, whose target may be outside the zone.
+    Alias {
+        record: Record,
+        target: Name,
+    },
+}
+
 impl Resolver {
     /// Creates a resolver for `zone`, without upstream servers. `stubs` are domains with their own
     /// servers.
     pub(crate) fn new(zone: Arc<RwLock<Zone>>, stubs: Vec<Stub>) -> Self {
-        let (namespace, servers, children, upstreams, turn, known) = Default::default();
         let domain = zone.read().domain().clone();
         Self {
-            namespace,
+            namespace: String::new(),
             zone,
             domain,
-            servers,
-            children,
-            upstreams,
+            servers: Arc::default(),
+            children: Mutex::default(),
+            upstreams: Mutex::default(),
             stubs,
-            turn,
-            known,
+            turn: AtomicUsize::new(0),
+            answer_cache: Mutex::default(),
             policy: None,
         }
     }
@@ -76,6 +93,8 @@ impl Resolver {
             policy,
             ..Self::new(Arc::clone(&self.zone), self.stubs.clone())
         });
+
+        // A resolver is dropped with the last pod of its namespace.
         let mut children = self.children.lock();
         children.retain(|child| child.strong_count() > 0);
         children.push(Arc::downgrade(&child));
@@ -89,15 +108,15 @@ impl Resolver {
 
     fn upstreams(&self) -> Arc<Upstreams> {
         let servers = Arc::clone(&self.servers.lock());
-        let mut upstreams = self.upstreams.lock();
-        upstreams.take_if(|(former, _)| !Arc::ptr_eq(former, &servers));
-        let new = || {
-            (
-                Arc::clone(&servers),
-                Arc::new(Upstreams::new(&servers, &self.stubs)),
-            )
-        };
-        Arc::clone(&upstreams.get_or_insert_with(new).1)
+        let mut current = self.upstreams.lock();
+        // Each namespace notices new servers at its next query.
+        current.take_if(|current| !Arc::ptr_eq(&current.servers, &servers));
+
+        let current = current.get_or_insert_with(|| CurrentUpstreams {
+            upstreams: Arc::new(Upstreams::new(&servers, &self.stubs)),
+            servers,
+        });
+        Arc::clone(&current.upstreams)
     }
 
     /// The resolver of one namespace, or those of all.
@@ -114,7 +133,7 @@ impl Resolver {
 
     /// The caches of external names, if they are in use.
     pub(crate) fn caches(&self) -> Option<Arc<Upstreams>> {
-        let (servers, upstreams) = self.upstreams.lock().clone()?;
+        let CurrentUpstreams { servers, upstreams } = self.upstreams.lock().clone()?;
         Arc::ptr_eq(&servers, &self.servers.lock()).then_some(upstreams)
     }
 
@@ -124,21 +143,18 @@ impl Resolver {
     }
 
     /// The zone's version, and the answers cached for it.
-    pub(crate) fn known(&self) -> (u32, MutexGuard<'_, AnswerCache>) {
+    pub(crate) fn answer_cache(&self) -> (u32, MutexGuard<'_, AnswerCache>) {
         let version = self.zone.read().version();
-        (version, self.known.lock())
+        (version, self.answer_cache.lock())
     }
 
     /// How full the fullest caches are: of the zone's answers, and of external names.
     pub(crate) fn pressure(&self) -> [f64; 2] {
-        let (version, known) = self.known();
-        let upstreams = self.upstreams.lock();
-        let own = [
-            known.pressure(version),
-            upstreams
-                .as_ref()
-                .map_or(0.0, |(_, upstreams)| upstreams.pressure()),
-        ];
+        let (version, answers) = self.answer_cache();
+        let current = self.upstreams.lock();
+        let external = current.as_ref().map_or(0.0, |it| it.upstreams.pressure());
+        let own = [answers.pressure(version), external];
+
         let children = self.children.lock();
         let others = children
             .iter()
@@ -149,7 +165,10 @@ impl Resolver {
 
     /// The answer, if the zone alone gives it. `search` is the client's search list.
     pub(crate) fn answer(&self, query: &Query, search: &[Name]) -> Option<Reply> {
-        let reply = self.local(query.name(), query.query_type())?.ok()?;
+        let Local::Reply(reply) = self.local(query.name(), query.query_type())? else {
+            return None;
+        };
+        // A missing name may exist in a later search domain, which can be external.
         let is_final =
             reply.code != ResponseCode::NXDomain || self.candidates(query, search).is_none();
         is_final.then_some(reply)
@@ -166,6 +185,7 @@ impl Resolver {
         if reply.code != ResponseCode::NXDomain {
             return reply;
         }
+
         let Some(candidates) = self.candidates(query, search) else {
             return reply;
         };
@@ -183,16 +203,15 @@ impl Resolver {
                 .iter()
                 .any(|record| record.record_type() == kind)
         };
+
         for candidate in candidates {
             let mut found = self.chase(&candidate, kind).await;
             match found.code {
                 ResponseCode::NXDomain => {}
                 ResponseCode::NoError if has(&found, kind) => {
                     let alias = RData::CNAME(CNAME(candidate));
-                    found.answers.insert(
-                        0,
-                        Record::from_rdata(query.name().clone(), SEARCH_TTL_S, alias),
-                    );
+                    let alias = Record::from_rdata(query.name().clone(), SEARCH_TTL_S, alias);
+                    found.answers.insert(0, alias);
                     return Some(found);
                 }
                 ResponseCode::NoError => {
@@ -205,15 +224,15 @@ impl Resolver {
                     };
                     return has(&self.chase(&candidate, other).await, other).then(Reply::default);
                 }
+                // The name may exist here, so a later domain must not answer for it.
                 _ => return None,
             }
         }
         None
     }
 
-    /// The zone's answer. The error is an alias that leads out of the zone. `None` if the name is
-    /// not in the zone.
-    fn local(&self, name: &Name, kind: RecordType) -> Option<Result<Reply, (Record, Name)>> {
+    /// The zone's answer. `None` if the name is not in the zone.
+    fn local(&self, name: &Name, kind: RecordType) -> Option<Local> {
         let zone = self.zone.read();
         let negative = |code| Reply {
             code,
@@ -221,15 +240,18 @@ impl Resolver {
             authorities: zone.soa().into_iter().collect(),
             ..Reply::default()
         };
-        Some(Ok(match zone.find(name, kind)? {
+
+        let reply = match zone.find(name, kind)? {
             Found::NoName => negative(ResponseCode::NXDomain),
+            // A client would cache NXDOMAIN, but retries after a failure.
             Found::Unknown => Reply::empty(ResponseCode::ServFail),
-            Found::Alias(record, target) => return Some(Err((record, target))),
+            Found::Alias(record, target) => return Some(Local::Alias { record, target }),
             Found::Answer(answer) if answer.records.is_empty() => negative(ResponseCode::NoError),
             Found::Answer(Answer {
                 records: mut answers,
                 additionals,
             }) => {
+                // Most clients connect to the first address.
                 if answers.len() > 1 {
                     let turn = self.turn.fetch_add(1, Ordering::Relaxed) % answers.len();
                     answers.rotate_left(turn);
@@ -241,7 +263,8 @@ impl Resolver {
                     ..Reply::default()
                 }
             }
-        }))
+        };
+        Some(Local::Reply(reply))
     }
 
     /// Follows CNAMEs in the zone. Upstream servers follow their own.
@@ -250,17 +273,19 @@ impl Resolver {
         let mut aliases = Vec::new();
         while aliases.len() < ALIASES_MAX {
             let mut reply = match self.local(&name, kind) {
-                Some(Err((alias, target))) => {
-                    aliases.push(alias);
+                Some(Local::Alias { record, target }) => {
+                    aliases.push(record);
                     name = target;
                     continue;
                 }
-                Some(Ok(reply)) => reply,
+                Some(Local::Reply(reply)) => reply,
                 None => self.upstreams().lookup(&self.namespace, &name, kind).await,
             };
             reply.answers.splice(0..0, aliases);
             return reply;
         }
+
+        // ExternalName Services can point at each other in a loop.
         Reply::empty(ResponseCode::ServFail)
     }
 
@@ -268,28 +293,27 @@ impl Resolver {
     /// list. Clients search only for addresses.
     fn candidates(&self, query: &Query, search: &[Name]) -> Option<Vec<Name>> {
         let (first, rest) = search.split_first()?;
-        if !matches!(query.query_type(), RecordType::A | RecordType::AAAA)
-            || !first.zone_of(query.name())
-        {
+        let is_address = matches!(query.query_type(), RecordType::A | RecordType::AAAA);
+        if !is_address || !first.zone_of(query.name()) {
             return None;
         }
         // The client may mean this very name, and must not get another host instead.
-        if self.zone.read().is_of_service(query.name()) {
+        if self.zone.read().is_service_name(query.name()) {
             return None;
         }
+
         let own = query.name().iter().len() - first.iter().len();
         let bare = Name::from_labels(query.name().iter().take(own))
             .ok()
             .filter(|_| own > 0)?;
+
         // musl ignores an alias whose target is not a host name, and reports the wrong canonical
         // name.
-        if bare
-            .iter()
-            .flatten()
-            .any(|byte| !byte.is_ascii_alphanumeric() && *byte != b'-')
-        {
+        let is_host_name_byte = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'-';
+        if !bare.iter().flatten().all(is_host_name_byte) {
             return None;
         }
+
         if self.domain.zone_of(&bare) {
             // The name was already fully qualified, so other search domains do not apply.
             return Some(vec![bare]);

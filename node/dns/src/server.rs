@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -57,15 +57,15 @@ pub fn server_main() -> ExitCode {
 }
 
 async fn run() -> io::Result<()> {
-    let mut daemon = BufReader::new(pipe::Receiver::from_owned_fd(
-        io::stdin().as_fd().try_clone_to_owned()?,
-    )?)
-    .lines();
+    let input = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
+    let mut daemon = BufReader::new(input).lines();
+    let first_line = daemon.next_line().await?.unwrap_or_default();
     let Start {
         options,
         interfaces: wanted,
         log_filter,
-    } = serde_json::from_str(&daemon.next_line().await?.unwrap_or_default())?;
+    } = serde_json::from_str(&first_line)?;
+
     let log = skep_telemetry::Settings {
         json: true,
         filter: log_filter,
@@ -79,41 +79,20 @@ async fn run() -> io::Result<()> {
     let _files = skep_https::within_file_limit(usize::MAX, 1);
 
     let file = ZoneFile::new(&options.dir);
-    let zone = Arc::new(RwLock::new(Zone::new(
-        options.domain.clone(),
-        options.addresses.clone(),
-    )));
+    let zone = Zone::new(options.domain.clone(), options.addresses.clone());
+    let zone = Arc::new(RwLock::new(zone));
     let (listener, sockets) = handover::take_over(&options.dir, |snapshot| {
+        // Without a predecessor, as after a reboot, the snapshot is empty and fails to decode.
         let snapshot: Vec<Change> =
             serde_json::from_slice(snapshot).unwrap_or_else(|_| file.load());
         snapshot.into_iter().for_each(|change| apply(&zone, change));
     })?;
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;
-    let mut resolver = Resolver::new(Arc::clone(&zone), options.stubs.clone());
-    resolver.policy = options
-        .pin_dir
-        .as_deref()
-        .and_then(|dir| Policy::open(dir, options.fqdn_ttl_min_s))
-        .map(Arc::new);
-    let resolver = Arc::new(resolver);
-    let interfaces = Interfaces::new(options.addresses.clone(), Arc::clone(&resolver), sockets);
-    if let Err(error) = control::start(
-        &options.dir,
-        Arc::clone(&interfaces.logs),
-        Arc::clone(&resolver),
-    ) {
-        tracing::warn!(%error, "failed to open the stats socket; DNS metrics are unavailable");
-    }
-    let mut server = Server {
-        options,
-        zone: Arc::clone(&zone),
-        resolver,
-        wanted,
-        interfaces,
-        upstreams: Vec::new(),
-    };
+
+    let mut server = Server::new(options, Arc::clone(&zone), wanted, sockets);
     server.check();
+
     let output = pipe::Sender::from_owned_fd(io::stdout().as_fd().try_clone_to_owned()?)?;
     tokio::select! {
         never = report_pressure(Arc::clone(&server.resolver), output) => match never {},
@@ -121,6 +100,8 @@ async fn run() -> io::Result<()> {
         never = file.follow(&zone) => match never {},
         _ = terminate.recv() => {}
     }
+
+    // The sockets stay open in the next server, so only what was read needs an answer.
     drop(listener);
     let _unfinished = tokio::time::timeout(DRAIN_TIMEOUT, server.interfaces.drain()).await;
     Ok(())
@@ -134,14 +115,44 @@ fn apply(zone: &RwLock<Zone>, change: Change) {
 
 async fn report_pressure(resolver: Arc<Resolver>, mut daemon: pipe::Sender) -> Infallible {
     loop {
-        let _daemon_has_exited = daemon
-            .write_all(format!("{:?}\n", resolver.pressure()).as_bytes())
-            .await;
+        let report = format!("{:?}\n", resolver.pressure());
+        let _daemon_has_exited = daemon.write_all(report.as_bytes()).await;
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 impl Server {
+    /// Also opens the control socket.
+    fn new(
+        options: Options,
+        zone: Arc<RwLock<Zone>>,
+        wanted: Vec<PodInterface>,
+        inherited: Vec<[OwnedFd; 2]>,
+    ) -> Self {
+        let mut resolver = Resolver::new(Arc::clone(&zone), options.stubs.clone());
+        if let Some(pin_dir) = &options.pin_dir {
+            resolver.policy = Policy::open(pin_dir, options.fqdn_ttl_min_s).map(Arc::new);
+        }
+        let resolver = Arc::new(resolver);
+        let interfaces =
+            Interfaces::new(options.addresses.clone(), Arc::clone(&resolver), inherited);
+
+        // Queries can be answered without the socket.
+        let logs = Arc::clone(&interfaces.logs);
+        if let Err(error) = control::start(&options.dir, logs, Arc::clone(&resolver)) {
+            tracing::warn!(%error, "failed to open the stats socket; DNS metrics are unavailable");
+        }
+
+        Self {
+            options,
+            zone,
+            resolver,
+            wanted,
+            interfaces,
+            upstreams: Vec::new(),
+        }
+    }
+
     async fn follow(
         &mut self,
         mut daemon: Daemon,
@@ -154,6 +165,7 @@ impl Server {
             tokio::select! {
                 line = daemon.next_line(), if has_daemon => match line.ok().flatten() {
                     Some(line) => self.handle(&line, file),
+                    // The daemon has exited. The server keeps answering from what it has.
                     None => {
                         has_daemon = false;
                         file.flush();
@@ -186,10 +198,10 @@ impl Server {
         let sockets = self.interfaces.sockets();
         let zone = self.zone.read().snapshot();
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = stream
+            let sent = stream
                 .into_std()
-                .and_then(|stream| handover::send(&stream, &sockets, &zone))
-            {
+                .and_then(|stream| handover::send(&stream, &sockets, &zone));
+            if let Err(error) = sent {
                 tracing::warn!(%error, "failed to hand over to a new DNS server");
             }
         });
@@ -197,15 +209,15 @@ impl Server {
 
     fn check(&mut self) {
         self.read_upstreams();
-        health::check(
-            self.upstreams.iter().map(|ip| (*ip, PORT).into()),
-            &self.options.stubs,
-        );
+        let defaults = self.upstreams.iter().map(|ip| (*ip, PORT).into());
+        health::check(defaults, &self.options.stubs);
+
         self.interfaces.logs.sweep(Instant::now());
-        self.resolver
-            .policy
-            .iter()
-            .for_each(|policy| policy.sweep());
+        if let Some(policy) = &self.resolver.policy {
+            policy.sweep();
+        }
+
+        // This retries the interfaces that failed to open.
         self.interfaces.sync(&self.wanted);
     }
 
@@ -213,6 +225,7 @@ impl Server {
         let path = &self.options.resolv_conf;
         let text = match std::fs::read_to_string(path) {
             Ok(text) => text,
+            // The file may be missing while it is being replaced. The last servers stay.
             Err(error) => {
                 tracing::debug!(
                     path = %path.display(),
@@ -222,9 +235,11 @@ impl Server {
                 return;
             }
         };
+
         let mut upstreams = skep_resolvconf::ResolvConf::parse(&text).addresses();
         // Otherwise queries would loop.
         upstreams.retain(|server| !self.options.addresses.contains(server));
+        // Setting the servers empties the caches.
         if upstreams != self.upstreams {
             tracing::info!(servers = ?upstreams, "upstream DNS servers updated");
             let servers: Vec<SocketAddr> = upstreams.iter().map(|ip| (*ip, PORT).into()).collect();

@@ -19,6 +19,7 @@ pub(crate) struct Tally {
 
 impl Tally {
     pub(crate) fn count(&mut self, code: u16, latency_us: u64, forwarded: bool) {
+        // The bounds double, so the bucket is the number of significant bits.
         let bucket = u64::BITS - (latency_us / BOUND_MIN_US).leading_zeros();
         increment(&mut self.codes, code.into());
         increment(&mut self.latency, bucket as usize);
@@ -62,9 +63,9 @@ pub(crate) fn increment<const N: usize>(counters: &mut [u64; N], at: usize) {
 }
 
 pub(crate) fn add_each(sums: &mut [u64], counts: &[u64]) {
-    sums.iter_mut()
-        .zip(counts)
-        .for_each(|(sum, count)| *sum += count);
+    for (sum, count) in sums.iter_mut().zip(counts) {
+        *sum += count;
+    }
 }
 
 pub(crate) fn micros(duration: Duration) -> u64 {

@@ -125,25 +125,20 @@ impl Upstreams {
         let stub = self.stubs.iter().find(|(domain, _)| domain.zone_of(name));
         let group = stub.map_or(&self.default, |(_, group)| group);
         let reply = group.lookup(namespace, name, kind).await;
-        if let Some(ttl_s) = reply
-            .answers
-            .iter()
-            .chain(&reply.authorities)
-            .map(|record| record.ttl)
-            .min()
-        {
+
+        // A negative answer has its TTL in the authority section. A failure has none.
+        let records = reply.answers.iter().chain(&reply.authorities);
+        if let Some(ttl_s) = records.map(|record| record.ttl).min() {
             let ttl_max = if reply.answers.is_empty() {
                 NEGATIVE_TTL_MAX
             } else {
                 TTL_MAX
             };
             let answer = || describe(name, kind, reply.code.into(), &reply.answers);
-            group.usage.record(
-                (name, kind),
-                ttl_max.min(Duration::from_secs(ttl_s.into())),
-                answer,
-            );
+            let ttl = ttl_max.min(Duration::from_secs(ttl_s.into()));
+            group.usage.record((name, kind), ttl, answer);
         }
+
         // Some servers fail for record types that they do not know. A client would treat that as a
         // failure of the whole name, and musl waits for 5 s.
         if kind == RecordType::AAAA
@@ -164,11 +159,14 @@ impl Group {
         let id = format!("{servers:?}");
         let mut options = ResolverOpts::default();
         options.timeout = TIMEOUT;
+        // Clients retry by themselves.
         options.attempts = 0;
         options.cache_size = CACHE_LEN_MAX;
         options.positive_max_ttl = Some(TTL_MAX);
         options.negative_max_ttl = Some(NEGATIVE_TTL_MAX);
+        // The node's `/etc/hosts` does not apply to pods.
         options.use_hosts_file = ResolveHosts::Never;
+
         let servers: Vec<NameServerConfig> = servers.iter().map(name_server).collect();
         let build = |servers| {
             let config = ResolverConfig::from_name_servers(servers);
@@ -198,6 +196,7 @@ impl Group {
         let Some(resolver) = self.resolver.clone() else {
             return Reply::empty(ResponseCode::NXDomain);
         };
+
         let timeout = if self.is_broken.load(Ordering::Relaxed) {
             TIMEOUT_BROKEN
         } else {
@@ -206,20 +205,24 @@ impl Group {
         let name = name.clone();
         let is_broken = Arc::clone(&self.is_broken);
         let mut lookup = Box::pin(async move { resolver.lookup(name, kind).await });
+
         // A cached answer needs no permit.
-        if let Poll::Ready(found) =
-            std::future::poll_fn(|context| Poll::Ready(lookup.as_mut().poll(context))).await
-        {
+        let polled =
+            std::future::poll_fn(|context| Poll::Ready(lookup.as_mut().poll(context))).await;
+        if let Poll::Ready(found) = polled {
             metrics::count(&metrics::CACHE_HITS);
             return reply(found);
         }
         metrics::count(&metrics::CACHE_MISSES);
+
+        // With a share for each group, dead servers of a stub domain do not block other names.
         let tenant = format!("{namespace} {}", self.id);
         let Ok(Ok(permit)) = tokio::time::timeout(TIMEOUT_BROKEN, QUERIES.acquire(&tenant)).await
         else {
             metrics::count(&metrics::REJECTS);
             return Reply::empty(ResponseCode::ServFail);
         };
+
         // A task of its own: a late answer still shows that the servers work, and gets into the
         // cache.
         let asked = tokio::spawn(async move {
@@ -232,8 +235,10 @@ impl Group {
             is_broken.store(silent, Ordering::Relaxed);
             found
         });
+
         match tokio::time::timeout(timeout, asked).await {
             Ok(Ok(found)) => reply(found),
+            // The task has panicked, which says nothing about the servers.
             Ok(_) => Reply::empty(ResponseCode::ServFail),
             Err(_) => {
                 self.is_broken.store(true, Ordering::Relaxed);
@@ -249,6 +254,7 @@ fn reply(found: Result<Lookup, NetError>) -> Reply {
             answers: found.answers().to_vec(),
             ..Reply::default()
         },
+        // The resolver reports NXDOMAIN and an empty answer as errors.
         Err(NetError::Dns(DnsError::NoRecordsFound(NoRecords {
             response_code, soa, ..
         }))) => {
@@ -268,9 +274,8 @@ fn reply(found: Result<Lookup, NetError>) -> Reply {
 
 fn name_server(address: &SocketAddr) -> NameServerConfig {
     let mut config = NameServerConfig::udp_and_tcp(address.ip());
-    config
-        .connections
-        .iter_mut()
-        .for_each(|connection| connection.port = address.port());
+    for connection in &mut config.connections {
+        connection.port = address.port();
+    }
     config
 }

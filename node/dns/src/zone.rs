@@ -90,12 +90,9 @@ impl Zone {
         let mut changes = Vec::new();
         for (namespace, objects) in &self.namespaces {
             let named = |name: &str| ObjectName::new(&**namespace, name);
-            changes.extend(
-                objects
-                    .services
-                    .iter()
-                    .map(|(name, records)| Kind::Service(named(name), Arc::clone(records))),
-            );
+            for (name, records) in &objects.services {
+                changes.push(Kind::Service(named(name), Arc::clone(records)));
+            }
             for (service, slices) in &objects.slices {
                 let change = |(name, slice): &(Box<str>, _)| {
                     Kind::Slice(named(name), service.to_string(), Arc::clone(slice))
@@ -103,41 +100,34 @@ impl Zone {
                 changes.extend(slices.iter().map(change));
             }
         }
-        changes
-            .into_iter()
-            .chain(self.complete.then_some(Kind::Complete))
-            .map(Change)
-            .collect()
+
+        if self.complete {
+            changes.push(Kind::Complete);
+        }
+        changes.into_iter().map(Change).collect()
     }
 
     fn upsert_service(&mut self, name: &ObjectName, records: Arc<Records>) {
         self.remove_service(&name.namespace, &name.name);
-        self.cluster_ips.extend(
-            records
-                .cluster_ips()
-                .into_iter()
-                .map(|address| (address, name.clone())),
-        );
-        self.namespace(&name.namespace)
-            .services
-            .insert(name.name.as_str().into(), records);
+        for address in records.cluster_ips() {
+            self.cluster_ips.insert(address, name.clone());
+        }
+        let services = &mut self.namespace(&name.namespace).services;
+        services.insert(name.name.as_str().into(), records);
     }
 
     fn remove_service(&mut self, namespace: &str, name: &str) {
-        let Some(records) = self
-            .namespaces
-            .get_mut(namespace)
-            .and_then(|namespace| namespace.services.remove(name))
-        else {
+        let Some(objects) = self.namespaces.get_mut(namespace) else {
             return;
         };
+        let Some(records) = objects.services.remove(name) else {
+            return;
+        };
+
         for address in records.cluster_ips() {
             // In a new list, the next owner of the address comes before the removal of the last.
-            if self
-                .cluster_ips
-                .get(&address)
-                .is_some_and(|owner| owner.namespace == namespace && owner.name == name)
-            {
+            let owner = self.cluster_ips.get(&address);
+            if owner.is_some_and(|owner| owner.namespace == namespace && owner.name == name) {
                 self.cluster_ips.remove(&address);
             }
         }
@@ -145,7 +135,9 @@ impl Zone {
     }
 
     fn upsert_slice(&mut self, name: ObjectName, service: String, slice: Arc<Slice>) {
+        // The slice may have belonged to another Service.
         self.remove_slice(&name.namespace, &name.name);
+
         let service = Arc::new(ObjectName::new(&*name.namespace, service));
         self.add_owner(&slice.addresses(), &service);
         let slices = self
@@ -167,6 +159,7 @@ impl Zone {
         let Some(slices) = objects.slices.get_mut(service.name.as_str()) else {
             return;
         };
+
         let removed = slices
             .iter()
             .position(|(it, _)| **it == *name)
@@ -187,8 +180,9 @@ impl Zone {
                 .map(move |name| ObjectName::new(&**namespace, &**name))
         });
         let gone: Vec<ObjectName> = current.filter(|name| !listed.contains(name)).collect();
-        gone.iter()
-            .for_each(|name| self.remove_service(&name.namespace, &name.name));
+        for name in gone {
+            self.remove_service(&name.namespace, &name.name);
+        }
     }
 
     fn retain_slices(&mut self, listed: &BTreeSet<ObjectName>) {
@@ -198,8 +192,9 @@ impl Zone {
             .filter(|name| !listed.contains(name))
             .cloned()
             .collect();
-        gone.iter()
-            .for_each(|name| self.remove_slice(&name.namespace, &name.name));
+        for name in gone {
+            self.remove_slice(&name.namespace, &name.name);
+        }
     }
 
     fn namespace(&mut self, name: &str) -> &mut Namespace {

@@ -21,7 +21,7 @@ const BYTES_PER_SECOND_MAX: u64 = 64 << 10;
 pub(crate) struct ZoneFile {
     path: PathBuf,
     changed: Notify,
-    /// Cancelled once no more changes can come.
+    /// Canceled once no more changes can come.
     settled: CancellationToken,
 }
 
@@ -39,6 +39,7 @@ impl ZoneFile {
         let loaded =
             std::fs::read(&self.path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         loaded.unwrap_or_else(|error| {
+            // A new node has no file.
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(
                     path = %self.path.display(),
@@ -66,9 +67,11 @@ impl ZoneFile {
             self.changed.notified().await;
             let snapshot = {
                 let zone = zone.read();
+                // A partial zone must not replace the complete one of the last run.
                 zone.is_complete().then(|| zone.snapshot())
             };
             let Some(snapshot) = snapshot else { continue };
+
             match self.write(snapshot).await {
                 Ok(len) => {
                     let interval =

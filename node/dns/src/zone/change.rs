@@ -44,6 +44,7 @@ impl Change {
         let name = ObjectName::of(&slice.metadata);
         Self(match &slice.service {
             Some(service) => Kind::Slice(name, service.clone(), Arc::new(Slice::of(slice))),
+            // The slice may have had a Service before its label was removed.
             None => Kind::RemoveSlice(name),
         })
     }

@@ -74,24 +74,25 @@ impl Zone {
         if !self.domain.zone_of(name) {
             return self.find_reverse(name, kind);
         }
+
         let lower = name.to_lowercase();
         let found = self.own_labels(&lower).map_or(Found::NoName, |labels| {
             self.find_labels(name, &labels, kind)
         });
         Some(match found {
+            // The name may belong to an object that has not arrived yet.
             Found::NoName if !self.complete => Found::Unknown,
             found => found,
         })
     }
 
     /// Whether a name could be a Service's, or is below a Service that exists.
-    pub(crate) fn is_of_service(&self, name: &Name) -> bool {
+    pub(crate) fn is_service_name(&self, name: &Name) -> bool {
         let lower = name.to_lowercase();
-        match self
+        let labels = self
             .own_labels(&lower)
-            .filter(|_| self.domain.zone_of(name))
-            .as_deref()
-        {
+            .filter(|_| self.domain.zone_of(name));
+        match labels.as_deref() {
             Some([_, _, "svc"]) => true,
             Some([.., service, namespace, "svc"]) => self
                 .namespaces
@@ -119,9 +120,8 @@ impl Zone {
 
     /// The labels before the domain. `None` if one is not text.
     fn own_labels<'a>(&self, name: &'a Name) -> Option<Vec<&'a str>> {
-        let own = name
-            .iter()
-            .take(name.iter().len().checked_sub(self.domain.iter().len())?);
+        let own_len = name.iter().len().checked_sub(self.domain.iter().len())?;
+        let own = name.iter().take(own_len);
         own.map(|label| std::str::from_utf8(label).ok()).collect()
     }
 
@@ -143,25 +143,27 @@ impl Zone {
             // of that name.
             ["svc" | "pod"] | [_, "pod"] => Found::Answer(Answer::default()),
             [below @ .., label, namespace, "pod"] if below.len() <= 2 => {
-                let Some(address) = undashed(label) else {
-                    return Found::NoName;
-                };
-                match self
-                    .below_domain(&[label, namespace, "pod"])
-                    .filter(|_| kind == RecordType::SRV)
-                {
-                    Some(target) => Found::Answer(Answer {
-                        additionals: vec![record(&target, address_data(address))],
-                        records: vec![service_record(name, 1, 0, target)],
-                    }),
-                    None => addresses(name, [address], kind),
-                }
+                self.find_pod(name, label, namespace, kind)
             }
             [rest @ .., namespace, "svc"] => match self.namespaces.get(*namespace) {
                 Some(objects) => self.find_service(name, objects, namespace, rest, kind),
                 None => Found::NoName,
             },
             _ => Found::NoName,
+        }
+    }
+
+    /// A pod's name spells out its address. As with `pods insecure`, no such pod needs to exist.
+    fn find_pod(&self, name: &Name, label: &str, namespace: &str, kind: RecordType) -> Found {
+        let Some(address) = undashed(label) else {
+            return Found::NoName;
+        };
+        match self.below_domain(&[label, namespace, "pod"]) {
+            Some(target) if kind == RecordType::SRV => Found::Answer(Answer {
+                additionals: vec![record(&target, address_data(address))],
+                records: vec![service_record(name, 1, 0, target)],
+            }),
+            _ => addresses(name, [address], kind),
         }
     }
 
@@ -193,6 +195,7 @@ impl Zone {
         kind: RecordType,
     ) -> Found {
         let Some((service, below)) = labels.split_last() else {
+            // A namespace's name exists only as the parent of its Services' names.
             return if objects.services.is_empty() {
                 Found::NoName
             } else {
@@ -203,6 +206,7 @@ impl Zone {
         else {
             return Found::NoName;
         };
+
         let slices = || {
             objects
                 .slices
@@ -215,18 +219,22 @@ impl Zone {
             Records::ExternalName(target) if below.is_empty() => return alias(name, target, kind),
             Records::ExternalName(_) => return Found::NoName,
             Records::ClusterIp(own) if selector.host.is_empty() => (selector.select([own]), false),
+            // The endpoints of a Service with a cluster IP have names too.
             Records::ClusterIp(_) | Records::Headless => (selector.select(slices()), true),
         };
         if selected.is_empty() {
+            // A slice of domain names makes the Service an alias.
             let target = slices()
                 .find_map(|slice| slice.alias.as_deref())
                 .filter(|_| below.is_empty());
             return target.map_or(Found::NoName, |target| alias(name, target, kind));
         }
+
         // The name between a Service and its ports is an empty non-terminal.
         if matches!(below, [label] if label.starts_with('_')) {
             return Found::Answer(Answer::default());
         }
+
         if kind != RecordType::SRV {
             let endpoints = selected.iter().flat_map(|selected| &selected.endpoints);
             return addresses(name, endpoints.map(|endpoint| endpoint.address), kind);
@@ -244,11 +252,13 @@ impl Zone {
 
     /// The names of an address in `in-addr.arpa` or `ip6.arpa`.
     fn find_reverse(&self, name: &Name, kind: RecordType) -> Option<Found> {
-        let address = name
-            .parse_arpa_name()
-            .ok()
-            .filter(|net| net.prefix_len() == net.max_prefix_len())?
-            .addr();
+        let network = name.parse_arpa_name().ok()?;
+        // A partial name stands for a network, which upstream servers may know.
+        if network.prefix_len() != network.max_prefix_len() {
+            return None;
+        }
+        let address = network.addr();
+
         let targets = match self.cluster_ips.get(&address) {
             Some(owner) => self
                 .below_domain(&[&owner.name, &owner.namespace, "svc"])
@@ -273,6 +283,7 @@ impl Zone {
             .iter()
             .take(DNS_RECORDS_MAX)
             .collect();
+
         let mut unsearched = DNS_ENDPOINTS_MAX;
         let names = owners.into_iter().flat_map(|owner| {
             let objects = self.namespaces.get(owner.namespace.as_str());
@@ -297,18 +308,14 @@ impl Zone {
 
     /// A name below the domain. `None` if it would be too long.
     fn below_domain(&self, labels: &[&str]) -> Option<Name> {
-        Name::from_labels(
-            labels
-                .iter()
-                .map(|label| label.as_bytes())
-                .chain(self.domain.iter()),
-        )
-        .ok()
+        let labels = labels.iter().map(|label| label.as_bytes());
+        Name::from_labels(labels.chain(self.domain.iter())).ok()
     }
 }
 
 impl<'a> Selector<'a> {
     fn of(labels: &[&'a str]) -> Option<Self> {
+        // CoreDNS also accepts a port and a protocol without their underscores.
         let bare = |label: &'a str| label.strip_prefix('_').unwrap_or(label);
         match *labels {
             [] => Some(Self::default()),
@@ -342,6 +349,7 @@ impl<'a> Selector<'a> {
         let slices = slices
             .into_iter()
             .filter(|slice| !needs_port || slice.ports.iter().any(|port| self.has(port)));
+
         let selected = slices.map(|slice| {
             let searched = slice.endpoints.iter().take(unsearched);
             unsearched -= searched.len();
@@ -379,6 +387,7 @@ fn service_records(
         })
     });
     let pairs: Vec<(u16, &Endpoint)> = pairs.take(DNS_RECORDS_MAX).collect();
+
     let mut found = Answer::default();
     let mut seen_ports = HashSet::new();
     let mut seen_addresses = HashSet::new();
@@ -386,6 +395,7 @@ fn service_records(
         let Some(target) = target(endpoint) else {
             continue;
         };
+        // An endpoint repeats for each port, and a host name for each address family.
         if seen_addresses.insert((endpoint.address, target.clone())) {
             found
                 .additionals
@@ -417,6 +427,7 @@ fn alias(name: &Name, target: &str, kind: RecordType) -> Found {
     target.set_fqdn(true);
     let alias = record(name, RData::CNAME(CNAME(target.clone())));
     match kind {
+        // A query for the alias itself does not follow it (RFC 1034, 3.6.2).
         RecordType::CNAME => Found::Answer(Answer {
             records: vec![alias],
             additionals: Vec::new(),

@@ -51,6 +51,8 @@ impl Records {
         if spec.type_.as_deref() == Some("ExternalName") {
             return Self::ExternalName(spec.external_name.as_deref().unwrap_or_default().into());
         }
+
+        // Older clients set only `clusterIP`. Its value `None` fails to parse.
         let listed = spec.cluster_ips.as_deref().filter(|ips| !ips.is_empty());
         let texts = listed.unwrap_or(spec.cluster_ip.as_slice());
         let addresses = texts.iter().filter_map(|text| text.parse().ok());
@@ -63,6 +65,7 @@ impl Records {
         if endpoints.is_empty() {
             return Self::Headless;
         }
+
         let ports = spec.ports.iter().flatten();
         let ports = ports.filter_map(|port| {
             Port::new(port.name.as_deref(), port.protocol.as_deref(), port.port)
