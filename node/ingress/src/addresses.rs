@@ -30,6 +30,7 @@ impl Addresses {
     ) {
         let key = |object: &K| (K::STREAM_KIND, object.namespace(), object.name_any());
         let former = match event {
+            // A new list follows, and adds the objects that still exist.
             Event::Init => self
                 .objects
                 .extract_if(|key, _| key.0 == K::STREAM_KIND)
@@ -39,7 +40,9 @@ impl Addresses {
                 let addresses = of(&object);
                 for address in &addresses {
                     let users = self.users.entry(*address).or_default();
-                    self.changed.extend((*users == 0).then_some(address));
+                    if *users == 0 {
+                        self.changed.insert(*address);
+                    }
                     *users += 1;
                 }
                 self.objects
@@ -49,10 +52,16 @@ impl Addresses {
             Event::Delete(object) => self.objects.remove(&key(&object)).unwrap_or_default(),
             Event::InitDone => Vec::new(),
         };
+
+        // The new addresses were counted first, so one that stays never reaches zero users.
         for address in former {
             match self.users.remove(&address) {
-                Some(users @ 2..) => _ = self.users.insert(address, users - 1),
-                _ => _ = self.changed.insert(address),
+                Some(users @ 2..) => {
+                    self.users.insert(address, users - 1);
+                }
+                _ => {
+                    self.changed.insert(address);
+                }
             }
         }
     }
@@ -76,15 +85,18 @@ pub(crate) fn of_node(node: &Node) -> Vec<ClusterAddress> {
         .iter()
         .flat_map(|spec| spec.pod_cidrs.iter().flatten());
     let pods = pods.filter_map(|cidr| Some(cidr.parse::<ipnet::IpNet>().ok()?.trunc()));
+
     let own = node
         .status
         .iter()
         .flat_map(|status| status.addresses.iter().flatten());
     let own = own.filter_map(|it| ip(&it.address));
+    // A Node does not report its prefix length, so the usual one is assumed.
     let subnets = own
         .clone()
         .filter_map(|ip| ipnet::IpNet::new(ip, if ip.is_ipv4() { 24 } else { 64 }).ok());
     let subnets = subnets.map(|subnet| ClusterAddress::NodeSubnet(subnet.trunc()));
+
     pods.chain(own.map(Into::into))
         .map(ClusterAddress::Range)
         .chain(subnets)
@@ -95,6 +107,7 @@ pub(crate) fn of_service(service: &Service) -> Vec<ClusterAddress> {
     let Some(spec) = &service.spec else {
         return Vec::new();
     };
+
     let balancers = service
         .status
         .iter()
@@ -107,19 +120,16 @@ pub(crate) fn of_service(service: &Service) -> Vec<ClusterAddress> {
         .iter()
         .chain(spec.external_ips.iter().filter(|_| is_ingress))
         .flatten();
-    let ips = Vec::from_iter(
-        listed
-            .chain(&spec.cluster_ip)
-            .chain(balancers.flat_map(|it| &it.ip))
-            .filter_map(|it| ip(it)),
-    );
+    let texts = listed
+        .chain(&spec.cluster_ip)
+        .chain(balancers.flat_map(|it| &it.ip));
+    let ips = Vec::from_iter(texts.filter_map(|text| ip(text)));
+
     let ports = || spec.ports.iter().flatten();
+    let node_ports = ports().filter_map(|port| port.node_port?.try_into().ok());
     let mut all = Vec::from_iter(ips.iter().map(|ip| ClusterAddress::Range((*ip).into())));
-    all.extend(
-        ports()
-            .filter_map(|port| port.node_port?.try_into().ok())
-            .map(ClusterAddress::NodePort),
-    );
+    all.extend(node_ports.map(ClusterAddress::NodePort));
+
     if is_ingress {
         for port in ports().filter_map(|port| port.port.try_into().ok()) {
             all.extend(
@@ -132,6 +142,7 @@ pub(crate) fn of_service(service: &Service) -> Vec<ClusterAddress> {
 }
 
 fn ip(text: &str) -> Option<IpAddr> {
+    // An IPv4-mapped address reaches the same host as its IPv4 form.
     Some(text.parse::<IpAddr>().ok()?.to_canonical())
 }
 

@@ -79,6 +79,7 @@ struct PortSlices<'a> {
 impl Endpoints {
     pub(crate) fn observe(&mut self, event: Event<Arc<Slice>>) {
         match event {
+            // A new list follows. Services that it lacks must lose their endpoints.
             Event::Init => {
                 self.by_origin.clear();
                 self.changed
@@ -252,6 +253,7 @@ impl Backends {
 
     /// Computes the used ports of a Service, and queues the Services that gain or lose quota.
     pub(crate) fn update(&mut self, service: &ObjectName, slices: &[&Slice]) -> Update {
+        // See `release`: this update removes the last port from the proxy.
         if self.users.get(service).is_some_and(BTreeMap::is_empty) {
             self.users.remove(service);
         }

@@ -11,7 +11,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Secret};
 use kube::api::{Patch, PatchParams};
 use kube::runtime::WatchStreamExt as _;
-use kube::runtime::watcher::{Config, Event, watcher};
+use kube::runtime::watcher::{Config, Error as WatchError, Event, watcher};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use skep_fair::FairQueue;
@@ -85,25 +85,21 @@ impl<'a> Feeder<'a> {
         client: &'a Client,
         recorder: &'a Recorder,
     ) -> Self {
-        let (changed, unlisted, is_listed, running, report) = Default::default();
-        let routes = Routes::new();
-        let endpoints = Endpoints::default();
-        let (addresses, queue, suspects) = Default::default();
         Self {
             name,
             options,
             client,
             recorder,
-            routes,
-            endpoints,
-            addresses,
-            changed,
-            queue,
-            suspects,
-            unlisted,
-            is_listed,
-            running,
-            report,
+            routes: Routes::new(),
+            endpoints: Endpoints::default(),
+            addresses: Addresses::default(),
+            changed: BTreeSet::new(),
+            queue: FairQueue::default(),
+            suspects: BTreeSet::new(),
+            unlisted: BTreeSet::new(),
+            is_listed: false,
+            running: None,
+            report: Report::default(),
         }
     }
 
@@ -120,38 +116,42 @@ impl<'a> Feeder<'a> {
         let mut items = reader.items();
         let mut tick = interval(INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         self.report = role.borrow().report.clone();
         let mut mark = None;
         let mut has_endpoints = false;
+        // After a failure, the next attempt waits for a tick.
         let mut has_failed = false;
         let mut reported = self.report.clone();
+
         loop {
             let mut is_tick = false;
             let mut failure = None;
-            let has_work = self
-                .running
-                .as_ref()
-                .is_some_and(|it| it.backends.has_work || !self.queue.is_empty());
-            let resumes_at = self
-                .running
-                .as_ref()
-                .and_then(|it| it.backends.backlog.resumes_at());
+            let backends = self.running.as_ref().map(|running| &running.backends);
+            let has_work = backends.is_some_and(|it| it.has_work || !self.queue.is_empty());
+            let resumes_at = backends.and_then(|it| it.backlog.resumes_at());
+            let resumed = sleep_until(resumes_at.unwrap_or_else(Instant::now).into());
             tokio::select! {
                 Some(first) = events.next() => {
-                    let ready = std::iter::from_fn(|| events.next().now_or_never()?).take(EVENTS_PER_TURN);
-                    std::iter::once(first).chain(ready).for_each(|event| match event {
-                        Ok(event) => self.observe(event),
-                        Err(error) => tracing::warn!(%error, "failed to watch routes; retrying"),
-                    });
+                    let ready = std::iter::from_fn(|| events.next().now_or_never()?);
+                    self.observe_all(std::iter::once(first).chain(ready.take(EVENTS_PER_TURN)));
                 }
-                Some(first) = items.next() => (mark, has_endpoints) = (self.observe_update(first, &mut items).await, true),
+                Some(first) = items.next() => {
+                    mark = self.observe_update(first, &mut items).await;
+                    has_endpoints = true;
+                }
                 Ok(()) = role.changed() => reported = role.borrow().report.clone(),
                 Some(question) = questions.recv() => failure = self.answer(question).await.err(),
-                _ = tick.tick() => (is_tick, has_failed) = (true, false),
-                Some(error) = async { Some(self.running.as_mut()?.process.exited().await) } => failure = Some(error),
+                _ = tick.tick() => {
+                    is_tick = true;
+                    has_failed = false;
+                }
+                Some(error) = self.exited() => failure = Some(error),
                 () = tokio::task::yield_now(), if has_work => {}
-                () = sleep_until(resumes_at.unwrap_or_else(Instant::now).into()), if resumes_at.is_some() => {}
+                () = resumed, if resumes_at.is_some() => {}
             }
+
+            // A process with a partial table would take over from one that has all routes.
             if !self.is_listed || !has_endpoints {
                 continue;
             }
@@ -162,15 +162,13 @@ impl<'a> Feeder<'a> {
             if let Some(error) = failure {
                 // A reader without pending changes counts as current, so it starts a new list.
                 drop(items);
-                (items, mark, has_endpoints) = (reader.items(), None, false);
+                items = reader.items();
+                mark = None;
+                has_endpoints = false;
                 self.replace(&error).await;
             }
-            if let Some(Running { backends, .. }) = &mut self.running {
-                mark.take()
-                    .into_iter()
-                    .for_each(|mark| backends.backlog.end(mark));
-                backends.backlog.mark();
-            }
+
+            self.acknowledge(&mut mark);
             if self.report != reported && !has_failed {
                 match self.patch_node().await {
                     Ok(()) => reported.clone_from(&self.report),
@@ -183,17 +181,34 @@ impl<'a> Feeder<'a> {
         }
     }
 
+    /// Waits until the process exits. `None` if there is none.
+    async fn exited(&mut self) -> Option<io::Error> {
+        Some(self.running.as_mut()?.process.exited().await)
+    }
+
+    /// Hands the end of an update to the backlog, which acknowledges it once its endpoints are
+    /// sent.
+    fn acknowledge(&mut self, mark: &mut Option<Mark>) {
+        // Without a process, no request reaches the new endpoints.
+        let Some(Running { backends, .. }) = &mut self.running else {
+            return;
+        };
+        if let Some(mark) = mark.take() {
+            backends.backlog.end(mark);
+        }
+        backends.backlog.mark();
+    }
+
     async fn answer(&mut self, (request, sender): Question) -> io::Result<()> {
         let Some(running) = &mut self.running else {
             return Ok(());
         };
         let mut trace = running.process.trace(request).await?;
         if let Some(trace) = &mut trace {
-            trace.decisions.extend(
-                self.routes
-                    .refusal(&trace.object)
-                    .map(|skipped| skipped.message),
-            );
+            // The proxy knows only the Secret's name, and not why a part is closed.
+            if let Some(skipped) = self.routes.refusal(&trace.object) {
+                trace.decisions.push(skipped.message);
+            }
             let labels = self.routes.labels(&trace.object);
             trace.object = labels
                 .map(|[kind, namespace, name]| format!("{kind} {namespace}/{name}"))
@@ -220,8 +235,18 @@ impl<'a> Feeder<'a> {
                 }
                 _ => {}
             }
+            // A full list is ready all at once, and would starve the other tasks.
             tokio::task::consume_budget().await;
             item = rest.next().await?;
+        }
+    }
+
+    fn observe_all(&mut self, events: impl Iterator<Item = Result<Event<Secret>, WatchError>>) {
+        for event in events {
+            match event {
+                Ok(event) => self.observe(event),
+                Err(error) => tracing::warn!(%error, "failed to watch routes; retrying"),
+            }
         }
     }
 
@@ -230,32 +255,32 @@ impl<'a> Feeder<'a> {
             Event::Init => self.unlisted = self.routes.names(),
             Event::Apply(secret) | Event::InitApply(secret) => {
                 self.unlisted.remove(&secret.name_any());
-                decode(&secret)
-                    .into_iter()
-                    .for_each(|part| self.set(&secret.name_any(), Some(part)));
+                // A part that cannot be decoded keeps its last valid form.
+                if let Some(part) = decode(&secret) {
+                    self.set(&secret.name_any(), Some(part));
+                }
             }
             Event::Delete(secret) => self.set(&secret.name_any(), None),
             Event::InitDone => {
-                std::mem::take(&mut self.unlisted)
-                    .iter()
-                    .for_each(|name| self.set(name, None));
+                // These were deleted while the watch was down.
+                for name in std::mem::take(&mut self.unlisted) {
+                    self.set(&name, None);
+                }
                 self.is_listed = true;
             }
         }
     }
 
     fn set(&mut self, name: &str, part: Option<Part>) {
-        self.routes
-            .set(name, part)
-            .into_iter()
-            .for_each(|key| self.enqueue(key));
+        for key in self.routes.set(name, part) {
+            self.enqueue(key);
+        }
     }
 
     fn enqueue(&mut self, ObjectName { namespace, name }: ObjectName) {
-        self.routes
-            .refusal(&name)
-            .into_iter()
-            .for_each(|skipped| warn(self.recorder, &name, skipped));
+        if let Some(skipped) = self.routes.refusal(&name) {
+            warn(self.recorder, &name, skipped);
+        }
         if self.changed.insert(name.clone()) {
             self.queue.push(&namespace, name);
         }
@@ -267,27 +292,31 @@ impl<'a> Feeder<'a> {
         if self.running.is_none() {
             self.start().await?;
         }
+
         self.send_endpoints().await?;
         if let Some((turn, name)) = self.queue.pop() {
             self.changed.remove(&name);
             let began = Instant::now();
             let sent = self.send_part(&name).await;
+            // The namespace is charged for its time even if the part has failed.
             self.queue.finish(turn, began.elapsed());
             sent?;
         }
+
         let Some(running) = &mut self.running else {
             return Ok(());
         };
+        // A port that another process holds may have become free.
         if std::mem::take(&mut running.must_sync) || (is_tick && !running.is_synced) {
             let synced = running.process.sync(self.report.clone()).await?;
-            (self.report, running.is_synced) = (synced.report, synced.is_complete);
+            self.report = synced.report;
+            running.is_synced = synced.is_complete;
         }
         if is_tick {
+            let stats = running.process.stats().await?;
             running
                 .metrics
-                .update(running.process.stats().await?, |name| {
-                    self.routes.labels(name)
-                });
+                .update(stats, |name| self.routes.labels(name));
         }
         Ok(())
     }
@@ -295,22 +324,24 @@ impl<'a> Feeder<'a> {
     /// Starts a process with all parts. It takes over at its first sync.
     async fn start(&mut self) -> io::Result<()> {
         let process = Process::start(self.options).await?;
-        let metrics = Metrics::new();
-        let (parts, listening) = Default::default();
-        let backends = Backends::new();
         let running = Running {
             process,
-            parts,
-            backends,
+            parts: HashMap::new(),
+            backends: Backends::new(),
+            // The process must have all endpoints when it takes over.
             ahead_max: usize::MAX,
-            listening,
+            listening: BTreeSet::new(),
             must_sync: true,
             is_synced: false,
-            metrics,
+            metrics: Metrics::new(),
         };
+
         // A process that fails at once says nothing about a part.
         self.running.insert(running).process.flush().await?;
-        (self.changed, self.queue) = Default::default();
+
+        // All parts are sent below, so the queued ones need no turn.
+        self.changed.clear();
+        self.queue = FairQueue::default();
         self.addresses.resend();
         self.send_endpoints().await?;
         for name in self.routes.names() {
@@ -320,9 +351,10 @@ impl<'a> Feeder<'a> {
         for name in self.changed.clone() {
             self.send_part(&name).await?;
         }
-        self.running
-            .iter_mut()
-            .for_each(|running| running.ahead_max = SERVICE_ENDPOINTS_MAX);
+
+        if let Some(running) = &mut self.running {
+            running.ahead_max = SERVICE_ENDPOINTS_MAX;
+        }
         Ok(())
     }
 
@@ -337,10 +369,11 @@ impl<'a> Feeder<'a> {
             }
             running.process.flush().await?;
         }
-        self.endpoints
-            .take_changed()
-            .iter()
-            .for_each(|service| running.backends.push(service));
+
+        for service in self.endpoints.take_changed() {
+            running.backends.push(&service);
+        }
+
         let first = Instant::now();
         while first.elapsed() < ENDPOINTS_TURN {
             let began = Instant::now();
@@ -351,10 +384,8 @@ impl<'a> Feeder<'a> {
                 .set_endpoints(&service, &self.endpoints, self.recorder)
                 .await?;
             running.process.flush().await?;
-            running
-                .backends
-                .backlog
-                .finish(turn, entries as u64, began.elapsed(), Instant::now());
+            let backlog = &mut running.backends.backlog;
+            backlog.finish(turn, entries as u64, began.elapsed(), Instant::now());
         }
         Ok(())
     }
@@ -364,26 +395,26 @@ impl<'a> Feeder<'a> {
         let Some(running) = &mut self.running else {
             return Ok(());
         };
+        let part = self.routes.served(name);
         let sent = running
-            .set_part(
-                name,
-                self.routes.served(name),
-                &self.endpoints,
-                self.recorder,
-            )
+            .set_part(name, part, &self.endpoints, self.recorder)
             .await;
+
         let why = match &sent {
             Ok(why) => {
                 self.suspects.remove(name);
                 *why
             }
-            Err(_) => (!self.suspects.insert(name.to_owned())).then_some(SetAside::Failed),
+            Err(_) => {
+                // One failure may have another cause, such as a lack of memory.
+                let is_first_failure = self.suspects.insert(name.to_owned());
+                (!is_first_failure).then_some(SetAside::Failed)
+            }
         };
         if let Some(why) = why {
-            self.routes
-                .set_aside(name, why)
-                .into_iter()
-                .for_each(|key| self.enqueue(key));
+            for key in self.routes.set_aside(name, why) {
+                self.enqueue(key);
+            }
         }
         sent.map(drop)
     }
@@ -426,20 +457,24 @@ impl Running {
     ) -> io::Result<Option<SetAside>> {
         let listens = part.as_ref().is_some_and(|part| !part.listeners.is_empty());
         self.must_sync |= self.listening.remove(name) || listens;
-        self.listening.extend(listens.then(|| name.to_owned()));
-        let used = BTreeSet::from_iter(
-            part.iter()
-                .flat_map(Part::targets)
-                .filter_map(|it| Some((ObjectName::parse(&it.service)?, it.port.clone()))),
-        );
+        if listens {
+            self.listening.insert(name.to_owned());
+        }
+
+        let targets = part.iter().flat_map(Part::targets);
+        let used: BTreeSet<_> = targets
+            .filter_map(|it| Some((ObjectName::parse(&it.service)?, it.port.clone())))
+            .collect();
         let new = used
             .iter()
             .filter_map(|(service, port)| self.backends.acquire(service, port).then_some(service));
         let mut sent = 0;
         for service in BTreeSet::from_iter(new) {
-            match sent < self.ahead_max {
-                true => sent += self.set_endpoints(service, endpoints, recorder).await?,
-                false => self.backends.push(service),
+            if sent < self.ahead_max {
+                sent += self.set_endpoints(service, endpoints, recorder).await?;
+            } else {
+                // A part with many large Services must not hold up other namespaces.
+                self.backends.push(service);
             }
         }
 
@@ -450,13 +485,12 @@ impl Running {
                 .remove(name)
                 .inspect(|_| self.metrics.remove(name)),
         };
-        self.process
-            .apply(Input::Part(name.to_owned(), part.map(Box::new)))
-            .await?;
-        former
-            .into_iter()
-            .flatten()
-            .for_each(|(service, port)| self.backends.release(&service, port));
+        let change = Input::Part(name.to_owned(), part.map(Box::new));
+        self.process.apply(change).await?;
+
+        for (service, port) in former.into_iter().flatten() {
+            self.backends.release(&service, port);
+        }
         self.process.flush().await
     }
 
@@ -473,35 +507,31 @@ impl Running {
             problem,
         } = self.backends.update(service, &endpoints.slices(service));
         if let Some(message) = problem {
-            let ObjectName { namespace, name } = service.clone();
-            let [api_version, kind, namespace, name] =
-                ["v1".to_owned(), "Service".to_owned(), namespace, name].map(Some);
             let object = ObjectReference {
-                api_version,
-                kind,
-                namespace,
-                name,
+                api_version: Some("v1".to_owned()),
+                kind: Some("Service".to_owned()),
+                namespace: Some(service.namespace.clone()),
+                name: Some(service.name.clone()),
                 ..Default::default()
             };
             recorder.event(EventType::Warning, object, "LimitExceeded", message);
         }
-        let change = endpoints.frontends(service, &self.backends);
-        self.process
-            .apply(change.unwrap_or_else(|| Input::Endpoints(service.to_string(), ports)))
-            .await
-            .map(|()| entries)
+
+        // A Service that scales to zero is reached through its cluster IP instead.
+        let change = endpoints
+            .frontends(service, &self.backends)
+            .unwrap_or_else(|| Input::Endpoints(service.to_string(), ports));
+        self.process.apply(change).await?;
+        Ok(entries)
     }
 }
 
-fn warn(
-    recorder: &Recorder,
-    secret: &str,
-    Skipped {
+fn warn(recorder: &Recorder, secret: &str, skipped: Skipped) {
+    let Skipped {
         object,
         reason,
         message,
-    }: Skipped,
-) {
+    } = skipped;
     tracing::warn!(secret, problem = message, "ignoring a part of the routes");
     recorder.event(EventType::Warning, object, reason, message);
 }

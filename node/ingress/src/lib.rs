@@ -76,27 +76,10 @@ async fn run_unboxed(
     (name, options, tracer): (String, Options, Tracer),
     client: Client,
     recorder: Recorder,
-    (mut node, replica): (Events<Node>, Replica),
+    (node, replica): (Events<Node>, Replica),
     stop: CancellationToken,
 ) {
     let (sender, mut role) = watch::channel(Role::default());
-    let follow = async {
-        while let Some(event) = node.next().await {
-            let (Event::Apply(node) | Event::InitApply(node)) = event else {
-                continue;
-            };
-            let report = node
-                .annotations()
-                .get(REPORT_ANNOTATION)
-                .and_then(|text| serde_json::from_str(text).ok());
-            let is_chosen = Some(node.annotations().contains_key(PROXY_ANNOTATION));
-            let new = Role {
-                is_chosen,
-                report: report.unwrap_or_default(),
-            };
-            sender.send_if_modified(|it| std::mem::replace(it, new) != *it);
-        }
-    };
     let work = async {
         while let Ok(is_chosen) = role
             .wait_for(|role| role.is_chosen.is_some())
@@ -105,34 +88,60 @@ async fn run_unboxed(
         {
             let own = role.clone();
             let act = async {
-                if is_chosen == Some(true) {
-                    tracing::info!("this node serves Gateways and Ingresses");
-                    return Box::pin(
-                        Feeder::new(&name, &options, &client, &recorder)
-                            .run(own, &replica, &tracer),
-                    )
-                    .await;
+                if is_chosen != Some(true) {
+                    stop_leftover_proxy(&options).await;
+                    return std::future::pending().await;
                 }
-                for delay in STOP_DELAYS {
-                    tokio::time::sleep(delay).await;
-                    let dir = options.dir.clone();
-                    if let Ok(Err(error)) =
-                        tokio::task::spawn_blocking(move || stop_proxy(&dir)).await
-                    {
-                        tracing::warn!(
-                            %error,
-                            "failed to stop the ingress proxy; it keeps its last routes"
-                        );
-                    }
-                }
-                std::future::pending().await
+                tracing::info!("this node serves Gateways and Ingresses");
+                let feeder = Feeder::new(&name, &options, &client, &recorder);
+                // Boxed, so that a node that is not chosen does not hold its state.
+                Box::pin(feeder.run(own, &replica, &tracer)).await
             };
+            let role_changed = async {
+                let changed = role.wait_for(|role| role.is_chosen != is_chosen).await;
+                changed.is_ok()
+            };
+
+            // Dropping the feeder ends its watches, and leaves the proxy running.
             tokio::select! {
                 never = act => match never {},
-                _ = async { role.wait_for(|role| role.is_chosen != is_chosen).await.is_ok() } => {}
+                _ = role_changed => {}
             }
         }
     };
-    stop.run_until_cancelled(async { tokio::join!(follow, work) })
-        .await;
+
+    let both = async { tokio::join!(follow_role(node, &sender), work) };
+    stop.run_until_cancelled(both).await;
+}
+
+/// Publishes the role in each version of the Node.
+async fn follow_role(mut node: Events<Node>, sender: &watch::Sender<Role>) {
+    while let Some(event) = node.next().await {
+        let (Event::Apply(node) | Event::InitApply(node)) = event else {
+            continue;
+        };
+        let annotations = node.annotations();
+        let report = annotations
+            .get(REPORT_ANNOTATION)
+            .and_then(|text| serde_json::from_str(text).ok());
+        let new = Role {
+            is_chosen: Some(annotations.contains_key(PROXY_ANNOTATION)),
+            report: report.unwrap_or_default(),
+        };
+
+        // Most updates of a Node change only its status.
+        sender.send_if_modified(|role| std::mem::replace(role, new) != *role);
+    }
+}
+
+/// Stops the proxy that runs from a time when the node was chosen, if there is one.
+async fn stop_leftover_proxy(options: &Options) {
+    for delay in STOP_DELAYS {
+        tokio::time::sleep(delay).await;
+        let dir = options.dir.clone();
+        let stopped = tokio::task::spawn_blocking(move || stop_proxy(&dir)).await;
+        if let Ok(Err(error)) = stopped {
+            tracing::warn!(%error, "failed to stop the ingress proxy; it keeps its last routes");
+        }
+    }
 }

@@ -45,28 +45,26 @@ impl Metrics {
         let mut exported = exported();
         let exported = exported.get_or_insert_default();
         for (name, counters) in stats.routes.drain(..) {
-            let Some(values) = (if name.is_empty() {
+            // Requests that match no route are counted under the empty name.
+            let values = if name.is_empty() {
                 Some([""; 3])
             } else {
                 object(&name)
-            }) else {
+            };
+            // The part was removed, and its series must not return.
+            let Some(values) = values else {
                 continue;
             };
-            exported.routes.insert(
-                name,
-                (
-                    labels(["kind", "namespace", "name"].into_iter().zip(values)),
-                    counters,
-                ),
-            );
+            let labels = labels(["kind", "namespace", "name"].into_iter().zip(values));
+            exported.routes.insert(name, (labels, counters));
         }
         exported.totals = stats;
     }
 
     pub(crate) fn remove(&self, secret: &str) {
-        exported()
-            .iter_mut()
-            .for_each(|exported| drop(exported.routes.remove(secret)));
+        if let Some(exported) = &mut *exported() {
+            exported.routes.remove(secret);
+        }
     }
 }
 
@@ -80,6 +78,7 @@ fn write(text: &mut String) {
     let Some(Exported { routes, totals }) = &*exported() else {
         return;
     };
+
     let help = "Open client connections of the ingress proxy";
     write_metric(
         text,
@@ -88,6 +87,7 @@ fn write(text: &mut String) {
         help,
         [Sample::new("", totals.connections as f64)],
     );
+
     let refusals = REFUSALS
         .iter()
         .zip(totals.refusals)
@@ -107,6 +107,7 @@ fn write(text: &mut String) {
         "What the ingress proxy refused at a limit",
         refusals,
     );
+
     let requests = routes.values().flat_map(|(labels, stats)| {
         let used = (1..).zip(stats.statuses).filter(|(_, count)| *count > 0);
         used.map(move |(class, count)| {
@@ -120,12 +121,18 @@ fn write(text: &mut String) {
         "Finished requests of each route",
         requests,
     );
+
+    write_durations(text, routes);
+}
+
+fn write_durations(text: &mut String, routes: &BTreeMap<String, (String, RouteStats)>) {
     if !routes.is_empty() {
         let _ = writeln!(
             text,
             "# HELP {DURATION} Duration of each route's requests.\n# TYPE {DURATION} histogram"
         );
     }
+
     for (labels, stats) in routes.values() {
         let mut passed = 0_u64;
         for (bound_ms, count) in DURATION_BOUNDS_MS.into_iter().zip(stats.durations) {
@@ -136,6 +143,8 @@ fn write(text: &mut String) {
                 bound_ms as f64 / 1e3
             );
         }
+
+        // The last bucket of a histogram must be at least as large as all others.
         let total = stats
             .statuses
             .into_iter()

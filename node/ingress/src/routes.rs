@@ -58,12 +58,11 @@ pub(crate) struct Skipped {
 
 impl Routes {
     pub(crate) fn new() -> Self {
-        let [quota, closed] =
-            [(); 2].map(|()| Quota::new(NAMESPACE_ROUTE_ENTRIES_MAX, PROXY_ROUTE_ENTRIES_MAX));
+        let quota = || Quota::new(NAMESPACE_ROUTE_ENTRIES_MAX, PROXY_ROUTE_ENTRIES_MAX);
         Self {
             parts: HashMap::new(),
-            quota,
-            closed,
+            quota: quota(),
+            closed: quota(),
             set_aside: HashMap::new(),
         }
     }
@@ -75,9 +74,11 @@ impl Routes {
     /// Sets or removes the part of a Secret. Returns those that may have changed, or gained or lost
     /// room by that.
     pub(crate) fn set(&mut self, name: &str, part: Option<Part>) -> Vec<ObjectName> {
+        // A new list repeats all parts, and must not retry those that are set aside.
         if self.parts.get(name) == part.as_ref() {
             return Vec::new();
         }
+
         let former = self.parts.remove(name);
         let Some(key) = part
             .as_ref()
@@ -86,35 +87,36 @@ impl Routes {
         else {
             return Vec::new();
         };
+
+        // A part that is too large is never served, so it takes no quota from others.
         let size = part
             .as_ref()
             .filter(|part| part.entries() <= PART_ENTRIES_MAX)
             .map_or(0, entries);
         let others = self.quota.set(&key, size);
+
         self.set_aside.remove(name);
-        self.parts.extend(part.map(|part| (name.to_owned(), part)));
-        self.fit_closed(
-            others
-                .into_iter()
-                .map(Arc::unwrap_or_clone)
-                .chain([key])
-                .collect(),
-        )
+        if let Some(part) = part {
+            self.parts.insert(name.to_owned(), part);
+        }
+
+        let changed = others.into_iter().map(Arc::unwrap_or_clone).chain([key]);
+        self.fit_closed(changed.collect())
     }
 
     /// Stops serving a part. Returns those that have changed by that.
     pub(crate) fn set_aside(&mut self, name: &str, why: SetAside) -> Vec<ObjectName> {
-        let Some(part) = self
-            .parts
-            .get(name)
-            .filter(|_| !self.set_aside.contains_key(name))
-        else {
+        if self.set_aside.contains_key(name) {
+            return Vec::new();
+        }
+        let Some(part) = self.parts.get(name) else {
             return Vec::new();
         };
         // The listeners that all Ingresses share belong to no tenant.
         if part.namespace().is_empty() {
             return Vec::new();
         }
+
         self.set_aside.insert(name.to_owned(), why);
         self.fit_closed(vec![key(name, part)])
     }
@@ -139,6 +141,7 @@ impl Routes {
     fn closed_form(&self, name: &str) -> Option<Part> {
         let mut part = self.problem(name).and(self.parts.get(name))?.clone();
         part.close();
+        // A certificate may be what made the proxy fail.
         if self.set_aside.get(name) == Some(&SetAside::Failed) {
             part.certificates.clear();
         }
@@ -151,15 +154,17 @@ impl Routes {
         let Some(mut closed) = self.closed_form(name) else {
             return self.parts.get(name).cloned();
         };
+
         let has_room = self.closed.refusal(&key(name, &closed)).is_none();
         if !has_room {
             closed.close_hosts();
         }
+
         // Such entries are proportional to the size of the Secret, which the node holds anyway.
         let is_narrow =
             |route: &Route| route.hostnames.len().min(route.listeners.len()) <= MERGED_WIDTH_MAX;
-        Some(closed)
-            .filter(|it| !it.routes.is_empty() && (has_room || it.routes.iter().all(is_narrow)))
+        let fits = has_room || closed.routes.iter().all(is_narrow);
+        (fits && !closed.routes.is_empty()).then_some(closed)
     }
 
     /// Why the part of a Secret is not served.
@@ -197,12 +202,10 @@ impl Routes {
     /// kind.
     pub(crate) fn labels(&self, secret: &str) -> Option<[&str; 3]> {
         let (namespace, name) = self.parts.get(secret)?.rank.1.split_once('/')?;
-        let kind = KINDS.into_iter().find(|kind| {
-            secret
-                .split('-')
-                .next()
-                .is_some_and(|it| it.eq_ignore_ascii_case(kind))
-        });
+        let prefix = secret.split('-').next().unwrap_or_default();
+        let kind = KINDS
+            .into_iter()
+            .find(|kind| prefix.eq_ignore_ascii_case(kind));
         Some([kind.unwrap_or("Ingress"), namespace, name])
     }
 
@@ -214,13 +217,11 @@ impl Routes {
         } else {
             "gateway.networking.k8s.io/v1"
         };
-        let [api_version, own_kind, own_namespace, own_name] =
-            [api_version, kind, namespace, name].map(|it| Some(it.to_owned()));
         let object = ObjectReference {
-            api_version,
-            kind: own_kind,
-            namespace: own_namespace,
-            name: own_name,
+            api_version: Some(api_version.to_owned()),
+            kind: Some(kind.to_owned()),
+            namespace: Some(namespace.to_owned()),
+            name: Some(name.to_owned()),
             ..Default::default()
         };
         Some(Skipped {
@@ -235,37 +236,32 @@ fn key(name: &str, part: &Part) -> ObjectName {
     ObjectName::new(part.namespace(), name)
 }
 
+/// The weight of a part in the quota.
 fn entries(part: &Part) -> u64 {
-    let of_route = |route: &Route| {
-        let weight = |it: &Match| match it.method.is_none()
-            && it.headers.is_empty()
-            && it.query_params.is_empty()
-        {
-            true => 1 + it.path().len() / 64,
-            false => CONDITIONAL_ENTRIES,
-        };
-        let matches: usize = route
-            .rules
-            .iter()
-            .map(|rule| rule.matches.iter().map(weight).sum::<usize>().max(1))
-            .sum();
-        let regexes: usize = route
-            .rules
-            .iter()
-            .flat_map(|rule| &rule.matches)
-            .map(Match::regexes)
-            .sum();
-        matches * route.hostnames.len() * route.listeners.len() + regexes * HEAVY_ENTRIES
-    };
+    let routes: usize = part.routes.iter().map(route_entries).sum();
+    let hosts: usize = part.certificates.iter().map(|it| it.hosts.len()).sum();
     let heavy = part.listeners.len() + usize::from(part.policy.canary.is_some());
-    (part.routes.iter().map(of_route).sum::<usize>()
-        + part
-            .certificates
-            .iter()
-            .map(|it| it.hosts.len())
-            .sum::<usize>()
-        + part.backend_tls.len()
-        + heavy * HEAVY_ENTRIES) as u64
+    (routes + hosts + part.backend_tls.len() + heavy * HEAVY_ENTRIES) as u64
+}
+
+fn route_entries(route: &Route) -> usize {
+    let mut matches = 0;
+    let mut regexes = 0;
+    for rule in &route.rules {
+        // A rule without matches applies to all paths, which takes one entry.
+        matches += rule.matches.iter().map(match_entries).sum::<usize>().max(1);
+        regexes += rule.matches.iter().map(Match::regexes).sum::<usize>();
+    }
+    matches * route.hostnames.len() * route.listeners.len() + regexes * HEAVY_ENTRIES
+}
+
+fn match_entries(it: &Match) -> usize {
+    let has_only_path = it.method.is_none() && it.headers.is_empty() && it.query_params.is_empty();
+    if has_only_path {
+        1 + it.path().len() / 64
+    } else {
+        CONDITIONAL_ENTRIES
+    }
 }
 
 #[cfg(test)]

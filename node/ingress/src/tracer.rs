@@ -23,9 +23,11 @@ impl Tracer {
     /// # Errors
     /// The proxy is busy, or is being started.
     pub async fn trace(self, request: TraceRequest) -> io::Result<Option<Trace>> {
+        // The queue closes when the node is no longer chosen.
         let Some(queue) = self.0.borrow().clone().filter(|queue| !queue.is_closed()) else {
             return Ok(None);
         };
+
         let (sender, answer) = oneshot::channel();
         queue
             .try_send((request, sender))
