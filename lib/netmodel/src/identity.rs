@@ -43,6 +43,7 @@ pub(crate) struct Identity {
 impl Identity {
     pub(crate) fn of(namespace: &str, pod: &Pod) -> Self {
         let spec = pod.spec.as_ref();
+        // Other init containers have exited before the pod serves anything.
         let sidecar = |one: &&Container| one.restart_policy.as_deref() == Some("Always");
         let sidecars = spec
             .into_iter()
@@ -52,20 +53,27 @@ impl Identity {
             .into_iter()
             .flat_map(|spec| spec.containers.iter())
             .chain(sidecars);
+
         let mut ports = BTreeMap::new();
         let mut host_ports = BTreeSet::new();
         for port in containers.flat_map(|one| one.ports.iter().flatten()) {
-            let number = u16::try_from(port.container_port).ok();
-            let proto = proto_number(port.protocol.as_deref());
-            if let (Some(name), Some(number), Some(proto)) = (&port.name, number, proto) {
+            let Ok(number) = u16::try_from(port.container_port) else {
+                continue;
+            };
+            let Some(proto) = proto_number(port.protocol.as_deref()) else {
+                continue;
+            };
+            if let Some(name) = &port.name {
+                // If containers repeat a name, the first one counts, as for a Service's target
+                // port.
                 ports.entry((name.clone(), proto)).or_insert(number);
             }
-            if let (Some(Ok(host @ 1..)), Some(number), Some(proto)) =
-                (port.host_port.map(u16::try_from), number, proto)
-            {
+            // A host port of 0 means none.
+            if let Some(Ok(host @ 1..)) = port.host_port.map(u16::try_from) {
                 host_ports.insert((proto, host, number));
             }
         }
+
         let labels = pod.metadata.labels.clone().unwrap_or_default();
         Self {
             namespace: namespace.to_owned(),
@@ -83,12 +91,15 @@ impl fmt::Display for Identity {
             write!(f, "{}{key}={value}", if index == 0 { "" } else { "," })?;
         }
         f.write_str("}")?;
-        self.host_ports
-            .iter()
-            .try_for_each(|(proto, host, number)| write!(f, " host:{host}={number}/{proto}"))?;
-        self.ports
-            .iter()
-            .try_for_each(|((name, proto), number)| write!(f, " {name}={number}/{proto}"))
+
+        // Equal texts share an id, so the text must have every field.
+        for (proto, host, number) in &self.host_ports {
+            write!(f, " host:{host}={number}/{proto}")?;
+        }
+        for ((name, proto), number) in &self.ports {
+            write!(f, " {name}={number}/{proto}")?;
+        }
+        Ok(())
     }
 }
 
@@ -137,6 +148,8 @@ impl Ids {
         if let Some(&id) = self.by_text.get(text) {
             return id;
         }
+
+        // After a restart, a text gets the id that the kernel's rows already use for it.
         let id = self.former.remove(text).unwrap_or_else(|| {
             self.sequence
                 .allocate(|id| id >= ID_MIN && !self.used.contains(&id))
@@ -159,15 +172,14 @@ pub(crate) fn shorten(text: String) -> String {
     if text.len() <= TEXT_LEN_MAX {
         return text;
     }
+
     let hash = Sha256::digest(&text)
         .iter()
         .take(20)
         .map(|byte| format!("{byte:02x}"))
         .collect::<String>();
-    format!(
-        "{}...#{hash}",
-        &text[..text.floor_char_boundary(TEXT_LEN_MAX - hash.len() - 4)]
-    )
+    let kept_len = text.floor_char_boundary(TEXT_LEN_MAX - hash.len() - "...#".len());
+    format!("{}...#{hash}", &text[..kept_len])
 }
 
 #[cfg(test)]

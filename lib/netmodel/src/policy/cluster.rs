@@ -134,14 +134,8 @@ impl ClusterNetworkPolicy {
 
     /// Whether a node with these labels is its subject.
     pub fn has_subject_node(&self, labels: &Labels) -> bool {
-        let selector = self
-            .spec
-            .subject
-            .nodes
-            .as_ref()
-            .filter(|_| self.is_for_nodes())
-            .and_then(Selector::parse);
-        selector.is_some_and(|selector| selector.matches(labels))
+        let selector = self.spec.subject.nodes.as_ref().and_then(Selector::parse);
+        self.is_for_nodes() && selector.is_some_and(|selector| selector.matches(labels))
     }
 
     /// Whether its subject or a peer selects nodes.
@@ -167,6 +161,10 @@ impl ClusterNetworkPolicy {
             .flat_map(|rule| &rule.peers)
     }
 
+    fn rules_mut(&mut self) -> impl Iterator<Item = &mut ClusterRule> {
+        self.spec.ingress.iter_mut().chain(&mut self.spec.egress)
+    }
+
     /// The same policy with `networks` in place of domain names. `resolved` has the known names of
     /// addresses, in lower case and without a final dot.
     #[must_use]
@@ -179,12 +177,13 @@ impl ClusterNetworkPolicy {
                 .iter()
                 .map(|it| it.trim_end_matches('.').to_lowercase())
                 .collect();
-            let has = |name: &str| {
-                patterns.iter().any(|it| {
-                    it.strip_prefix('*')
-                        .map_or(it == name, |it| name.ends_with(it))
-                })
+            let matches = |pattern: &str, name: &str| match pattern.strip_prefix('*') {
+                // The suffix keeps its dot, so a wildcard does not match the domain itself.
+                Some(suffix) => name.ends_with(suffix),
+                None => pattern == name,
             };
+            let has = |name: &str| patterns.iter().any(|pattern| matches(pattern, name));
+
             let addresses = resolved
                 .iter()
                 .filter(|(_, name)| has(name))
@@ -202,13 +201,8 @@ impl ClusterNetworkPolicy {
         nodes: impl Iterator<Item = &'a (Labels, Vec<IpAddr>)> + Clone,
     ) -> Self {
         let mut policy = self.clone();
-        for peer in policy
-            .spec
-            .ingress
-            .iter_mut()
-            .chain(&mut policy.spec.egress)
-            .flat_map(|rule| &mut rule.peers)
-        {
+        for peer in policy.rules_mut().flat_map(|rule| &mut rule.peers) {
+            // An invalid selector stays in place, so that its rule fails closed.
             let Some(selector) = peer.nodes.as_ref().and_then(Selector::parse) else {
                 continue;
             };
@@ -228,13 +222,9 @@ impl ClusterNetworkPolicy {
     #[must_use]
     pub fn closed(&self) -> Self {
         let mut policy = self.clone();
-        for rule in policy
-            .spec
-            .ingress
-            .iter_mut()
-            .chain(&mut policy.spec.egress)
-        {
-            (rule.peers, rule.protocols) = (vec![ClusterPeer::default()], Vec::new());
+        for rule in policy.rules_mut() {
+            rule.peers = vec![ClusterPeer::default()];
+            rule.protocols.clear();
         }
         policy
     }

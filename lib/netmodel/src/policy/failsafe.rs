@@ -44,20 +44,16 @@ pub(crate) fn failsafe(
     node: &Failsafe,
     more: impl Iterator<Item = u16>,
 ) -> impl Iterator<Item = Ports> {
-    let own: &[(u8, u16)] = if direction == Direction::Ingress {
-        &INGRESS
-    } else {
-        &EGRESS
+    let of_direction: &[(u8, u16)] = match direction {
+        Direction::Ingress => &INGRESS,
+        Direction::Egress => &EGRESS,
     };
-    let all = BOTH.iter().chain(own).copied().chain(
-        wireguard_ports()
-            .chain([node.tunnel])
-            .map(|port| (UDP, port)),
-    );
-    all.chain(more.chain(node.tcp.iter().copied()).map(|port| (TCP, port)))
-        .map(|(proto, port)| Ports {
-            proto,
-            port,
-            bits: 16,
-        })
+    let fixed = BOTH.iter().chain(of_direction).copied();
+    let tunnels = wireguard_ports()
+        .chain([node.tunnel])
+        .map(|port| (UDP, port));
+    let servers = more.chain(node.tcp.iter().copied()).map(|port| (TCP, port));
+
+    let all = fixed.chain(tunnels).chain(servers);
+    all.map(|(proto, port)| Ports::single(proto, port))
 }

@@ -60,17 +60,17 @@ impl Group {
     /// Adds or removes an identity. Returns whether that changed the group.
     pub(crate) fn set_identity(&mut self, namespace: &str, id: u32, is_member: bool) -> bool {
         if is_member {
-            return self.members.insert(id)
-                && self
-                    .identities
-                    .entry(namespace.to_owned())
-                    .or_default()
-                    .insert(id);
+            if !self.members.insert(id) {
+                return false;
+            }
+            let identities = self.identities.entry(namespace.to_owned()).or_default();
+            return identities.insert(id);
         }
-        if self
-            .identities
-            .get_mut(namespace)
-            .is_some_and(|all| all.remove(&id) && all.is_empty())
+
+        // A namespace counts as a peer's while it has an entry, so an empty one must go.
+        if let Some(identities) = self.identities.get_mut(namespace)
+            && identities.remove(&id)
+            && identities.is_empty()
         {
             self.identities.remove(namespace);
         }
@@ -94,6 +94,7 @@ impl Peer {
     pub(crate) fn of_pods(namespaces: Selector, pods: Selector) -> Self {
         match (namespaces.is_empty(), pods.is_empty()) {
             (true, true) => Self::AnyPod,
+            // One row for each namespace stands for all its identities.
             (false, true) => Self::Group(GroupKey::Namespaces(namespaces)),
             (_, false) => Self::Group(GroupKey::Pods {
                 scope: Scope::Selected(namespaces),
@@ -144,6 +145,7 @@ impl GroupKey {
         let Self::Block { cidr, except, .. } = self else {
             return false;
         };
+        // Exceptions are sorted and disjoint, so only the last one up to `net` can contain it.
         let nearest = except[..except.partition_point(|one| one <= net)].last();
         cidr.contains(net) && !nearest.is_some_and(|one| one.contains(net))
     }

@@ -194,6 +194,7 @@ impl PolicyModel {
     /// Makes several changes, and compiles their rows once. However many objects of a namespace
     /// change, the rows then cost at most that namespace's quota.
     pub fn batch(&mut self, changes: impl FnOnce(&mut Self)) {
+        // Batches may nest. Only the outermost one compiles.
         let outer = std::mem::replace(&mut self.is_in_batch, true);
         changes(self);
         self.is_in_batch = outer;
@@ -218,6 +219,7 @@ impl PolicyModel {
         let Some(subject) = identity.and_then(|id| self.subjects.get(&id)) else {
             return Vec::new();
         };
+
         let isolates = |policy: &Policy| {
             policy.tier == Tier::NetworkPolicy && policy.enforced.is(direction) && !policy.is_audit
         };
@@ -251,15 +253,11 @@ impl PolicyModel {
         labels.insert(NAMESPACE_NAME.to_owned(), name.clone());
         self.set_namespace(&name, labels, true);
         self.compile();
-        let has_policies = namespace
-            .metadata
-            .annotations
-            .as_ref()
-            .is_some_and(|all| all.contains_key(HAS_POLICIES));
-        if let Some(entry) = self
-            .namespaces
-            .get_mut(&name)
-            .filter(|entry| entry.has_policies != has_policies)
+
+        let annotations = namespace.metadata.annotations.as_ref();
+        let has_policies = annotations.is_some_and(|all| all.contains_key(HAS_POLICIES));
+        if let Some(entry) = self.namespaces.get_mut(&name)
+            && entry.has_policies != has_policies
         {
             entry.has_policies = has_policies;
             self.refresh_endpoints(|pod| pod.namespace == name);
@@ -269,6 +267,7 @@ impl PolicyModel {
     /// Removes a Namespace. It may still have pods.
     pub fn remove_namespace(&mut self, name: &str) {
         if self.namespaces.contains_key(name) {
+            // Its remaining pods keep the namespace's id, and its name label.
             self.set_namespace(name, default_labels(name), false);
             self.drop_namespace_if_unused(name);
         }
@@ -282,6 +281,7 @@ impl PolicyModel {
             return;
         };
         let name = ObjectName::new(namespace, name);
+
         let mut problems = Vec::new();
         let parsed = parse(policy, &name, &mut problems);
         self.problem(problems);
@@ -313,25 +313,23 @@ impl PolicyModel {
         if identity == NODE {
             return policy.is_for_node();
         }
-        self.identities
-            .get(&identity)
-            .is_some_and(|IdentityEntry { key, .. }| {
-                let has = |namespace: &NamespaceEntry| {
-                    policy
-                        .subjects
-                        .has_namespace(&key.namespace, &namespace.labels)
-                };
-                self.namespaces.get(&key.namespace).is_some_and(has)
-                    && policy.subjects.has_pod(&key.labels)
-            })
+        let Some(IdentityEntry { key, .. }) = self.identities.get(&identity) else {
+            return false;
+        };
+        let Some(namespace) = self.namespaces.get(&key.namespace) else {
+            return false;
+        };
+
+        let subjects = &policy.subjects;
+        subjects.has_namespace(&key.namespace, &namespace.labels) && subjects.has_pod(&key.labels)
     }
 
     /// The namespace that a subject's rows are charged to. The node's is empty.
     fn namespace_of(&self, subject: u32) -> Option<&str> {
-        self.identities
-            .get(&subject)
-            .map(|entry| entry.key.namespace.as_str())
-            .or((subject == NODE).then_some(""))
+        match self.identities.get(&subject) {
+            Some(entry) => Some(&entry.key.namespace),
+            None => (subject == NODE).then_some(""),
+        }
     }
 
     fn set_policy(&mut self, name: &ObjectName, policy: Option<Policy>) {
@@ -342,7 +340,10 @@ impl PolicyModel {
         for key in policy.iter().flat_map(groups_of) {
             self.reference_group(&key, name);
         }
+
         match (self.policies.get(name), policy) {
+            // The rows of a closed policy do not follow its rules, so a diff of those would miss
+            // some.
             (Some(entry), Some(policy))
                 if entry.policy.differs_only_in_rules(&policy) && entry.closed_in.is_empty() =>
             {
@@ -350,12 +351,14 @@ impl PolicyModel {
             }
             (_, policy) => {
                 self.unlink_policy(name, policy.is_none());
-                policy
-                    .into_iter()
-                    .for_each(|policy| self.link_policy(name, policy));
+                if let Some(policy) = policy {
+                    self.link_policy(name, policy);
+                }
             }
         }
+
         self.uncounted.insert(name.clone());
+        // Unknown pods are isolated if their namespace has any policy.
         self.refresh_endpoints(|pod| pod.namespace == name.namespace);
     }
 
@@ -386,14 +389,13 @@ impl PolicyModel {
     fn set_namespace(&mut self, name: &str, labels: Labels, exists: bool) {
         if !self.namespaces.contains_key(name) {
             let id = self.allocate_id(&namespace_text(name));
-            self.namespaces.insert(
-                name.to_owned(),
-                NamespaceEntry {
-                    id,
-                    ..NamespaceEntry::default()
-                },
-            );
+            let entry = NamespaceEntry {
+                id,
+                ..NamespaceEntry::default()
+            };
+            self.namespaces.insert(name.to_owned(), entry);
         }
+
         let Some(entry) = self.namespaces.get_mut(name) else {
             return;
         };
@@ -407,21 +409,18 @@ impl PolicyModel {
 
     /// Selects the local pods of a namespace again, because ClusterNetworkPolicies use its labels.
     fn update_namespace_subjects(&mut self, name: &str) {
-        let identities = self
-            .namespaces
-            .get(name)
-            .into_iter()
-            .flat_map(|entry| &entry.identities);
+        let Some(namespace) = self.namespaces.get(name) else {
+            return;
+        };
+        let identities = namespace.identities.iter().copied();
         let subjects: Vec<u32> = identities
-            .copied()
             .filter(|id| self.subjects.contains_key(id))
             .collect();
+
         for id in subjects {
             let policies = self.policies_for(id);
-            if let Some(subject) = self
-                .subjects
-                .get_mut(&id)
-                .filter(|subject| subject.policies != policies)
+            if let Some(subject) = self.subjects.get_mut(&id)
+                && subject.policies != policies
             {
                 self.uncounted
                     .extend(subject.policies.symmetric_difference(&policies).cloned());
@@ -435,10 +434,12 @@ impl PolicyModel {
         let Some(entry) = self.namespaces.get(name) else {
             return;
         };
-        if entry.exists || !entry.identities.is_empty() || self.block_groups(name).next().is_some()
-        {
+        // The address blocks of a namespace's policies are keyed by its id.
+        let has_blocks = self.block_groups(name).next().is_some();
+        if entry.exists || !entry.identities.is_empty() || has_blocks {
             return;
         }
+
         let id = entry.id;
         self.namespaces.remove(name);
         self.remove_from_groups(name, id);
@@ -453,18 +454,21 @@ impl PolicyModel {
         for peer in self.changed_peers(&entry.policy, &policy) {
             self.mark_users(vec![name.clone()], peer);
         }
-        groups_of(&entry.policy)
-            .iter()
-            .for_each(|key| self.release_group(key, name));
+        // Only now, because `changed_peers` reads the members of the old groups.
+        for key in groups_of(&entry.policy) {
+            self.release_group(&key, name);
+        }
         self.policies
             .insert(name.clone(), PolicyEntry { policy, ..entry });
     }
 
     fn link_policy(&mut self, name: &ObjectName, policy: Policy) {
         let id = self.allocate_id(&policy_text(name));
+        // The node is a subject only while a policy selects it.
         if policy.is_for_node() {
             self.subjects.entry(NODE).or_default();
         }
+
         let selected: Vec<u32> = self
             .subjects
             .keys()
@@ -472,27 +476,24 @@ impl PolicyModel {
             .filter(|id| self.selects(&policy, *id))
             .collect();
         for subject in selected {
-            self.subjects
-                .entry(subject)
-                .or_default()
-                .policies
-                .insert(name.clone());
+            let entry = self.subjects.entry(subject).or_default();
+            entry.policies.insert(name.clone());
             self.dirty.insert(subject, Dirty::All);
         }
-        self.policies.insert(
-            name.clone(),
-            PolicyEntry {
-                id,
-                policy,
-                closed_in: BTreeSet::new(),
-            },
-        );
+
+        let entry = PolicyEntry {
+            id,
+            policy,
+            closed_in: BTreeSet::new(),
+        };
+        self.policies.insert(name.clone(), entry);
     }
 
-    fn unlink_policy(&mut self, name: &ObjectName, for_good: bool) {
+    fn unlink_policy(&mut self, name: &ObjectName, is_deleted: bool) {
         let Some(entry) = self.policies.remove(name) else {
             return;
         };
+
         for (&subject, entry) in &mut self.subjects {
             if entry.policies.remove(name) {
                 self.dirty.insert(subject, Dirty::All);
@@ -501,7 +502,8 @@ impl PolicyModel {
         for key in groups_of(&entry.policy) {
             self.release_group(&key, name);
         }
-        if for_good {
+        // An updated policy keeps its id.
+        if is_deleted {
             self.release_id(entry.id, &policy_text(name));
         }
     }
@@ -528,8 +530,7 @@ fn namespace_text(name: &str) -> String {
 }
 
 fn policy_text(name: &ObjectName) -> String {
-    shorten(format!(
-        "policy {}",
-        name.to_string().trim_start_matches('/')
-    ))
+    // A cluster-scoped policy has no namespace before the slash.
+    let name = name.to_string();
+    shorten(format!("policy {}", name.trim_start_matches('/')))
 }

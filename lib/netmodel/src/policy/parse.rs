@@ -4,7 +4,7 @@ mod cluster;
 
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 pub(crate) use self::cluster::parse_cluster;
@@ -56,8 +56,8 @@ impl Policy {
     }
 
     pub(crate) fn differs_only_in_rules(&self, other: &Self) -> bool {
-        let head = |it: &Self| (it.tier, it.priority, it.is_audit, it.enforced);
-        head(self) == head(other)
+        let settings = |it: &Self| (it.tier, it.priority, it.is_audit, it.enforced);
+        settings(self) == settings(other)
             && self.subjects == other.subjects
             && self.failsafe == other.failsafe
     }
@@ -65,6 +65,7 @@ impl Policy {
     /// The same policy with rules that have all failed closed.
     pub(crate) fn closed(&self) -> Self {
         let closed = |rules: &[PolicyRule]| match self.tier {
+            // It has only Accept rules, and isolates its pods without them.
             Tier::NetworkPolicy => Vec::new(),
             _ => rules
                 .iter()
@@ -141,38 +142,24 @@ pub(crate) fn parse(
     .unwrap_or_default();
     let ingress = spec.ingress.as_deref().unwrap_or_default();
     let egress = spec.egress.as_deref().unwrap_or_default();
-    let enforced = match spec.policy_types.as_deref() {
-        None | Some([]) => Enforcement {
-            ingress: true,
-            egress: !egress.is_empty(),
-        },
-        Some(types) => {
-            let has = |wanted: &str| types.iter().any(|one| one == wanted);
-            Enforcement {
-                ingress: has("Ingress"),
-                egress: has("Egress"),
-            }
-        }
-    };
-    let subjects = PodGroup {
-        scope: Scope::Own(name.namespace.clone()),
-        pods,
-    };
-    let tier = Tier::NetworkPolicy;
+
     let mut parsed = Policy {
-        subjects,
-        tier,
+        subjects: PodGroup {
+            scope: Scope::Own(name.namespace.clone()),
+            pods,
+        },
+        tier: Tier::NetworkPolicy,
         priority: 0,
         is_audit,
-        enforced,
+        enforced: enforcement(spec.policy_types.as_deref(), !egress.is_empty()),
         ingress: Vec::new(),
         egress: Vec::new(),
         failsafe: Vec::new(),
     };
     if parsed.subjects.pods.len() > SUBJECT_REQUIREMENTS_MAX {
         let text = format!(
-            "exceeds the limit of {SUBJECT_REQUIREMENTS_MAX} requirements; the policy isolates all pods of its \
-             namespace and allows nothing"
+            "exceeds the limit of {SUBJECT_REQUIREMENTS_MAX} requirements; the policy isolates \
+             all pods of its namespace and allows nothing"
         );
         reporter.problems.push(Problem::limit(
             "NetworkPolicy",
@@ -180,11 +167,15 @@ pub(crate) fn parse(
             "spec.podSelector",
             Cause::Limit(text),
         ));
+        // The whole namespace includes the intended pods, and costs nothing to match.
         return Some(Policy {
             subjects: PodGroup::of_namespace(&name.namespace),
             ..parsed
         });
     }
+
+    // Rules have no effect in a direction that `policyTypes` leaves out.
+    let enforced = parsed.enforced;
     for (index, rule) in ingress.iter().enumerate().filter(|_| enforced.ingress) {
         let at = format!("spec.ingress[{index}]");
         let peers = peers(rule.from.as_deref(), &format!("{at}.from"), &mut reporter);
@@ -206,6 +197,21 @@ pub(crate) fn parse(
         parsed.egress.push(rule.with_named_peers(Direction::Egress));
     }
     Some(parsed)
+}
+
+/// Without `policyTypes`, Kubernetes assumes ingress, and egress if the policy has rules for it.
+fn enforcement(types: Option<&[String]>, has_egress_rules: bool) -> Enforcement {
+    let Some(types) = types.filter(|types| !types.is_empty()) else {
+        return Enforcement {
+            ingress: true,
+            egress: has_egress_rules,
+        };
+    };
+    let has = |wanted: &str| types.iter().any(|one| one == wanted);
+    Enforcement {
+        ingress: has("Ingress"),
+        egress: has("Egress"),
+    }
 }
 
 /// Any other value than `true` leaves the policy enforced.
@@ -237,7 +243,7 @@ fn is_audit(
 
 /// `None` if the selector is invalid, and `Some(None)` if there is none.
 fn selector(
-    selector: Option<&k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector>,
+    selector: Option<&LabelSelector>,
     field: &str,
     reporter: &mut Reporter<'_>,
 ) -> Option<Option<Selector>> {
@@ -272,12 +278,11 @@ fn peer(peer: &NetworkPolicyPeer, field: &str, reporter: &mut Reporter<'_>) -> O
         let mut except = Vec::new();
         for (index, text) in block.except.iter().flatten().enumerate() {
             // An invalid exception drops the whole peer, to fail closed.
-            except.push(net(
-                text,
-                || format!("{field}.ipBlock.except[{index}]"),
-                reporter,
-            )?);
+            let field = || format!("{field}.ipBlock.except[{index}]");
+            except.push(net(text, field, reporter)?);
         }
+
+        // `GroupKey::has_block` searches them, and needs them sorted and disjoint.
         except.sort_unstable();
         except.dedup_by(|later, earlier| earlier.contains(&*later));
         return Some(Peer::Group(GroupKey::Block {
@@ -286,6 +291,7 @@ fn peer(peer: &NetworkPolicyPeer, field: &str, reporter: &mut Reporter<'_>) -> O
             except,
         }));
     }
+
     let namespaces = selector(
         peer.namespace_selector.as_ref(),
         &format!("{field}.namespaceSelector"),
@@ -296,10 +302,12 @@ fn peer(peer: &NetworkPolicyPeer, field: &str, reporter: &mut Reporter<'_>) -> O
         &format!("{field}.podSelector"),
         reporter,
     )?;
+    // An empty peer may have had a field of a newer API, and must not match all pods.
     if namespaces.is_none() && pods.is_none() {
         reporter.add(field.to_owned(), "");
         return None;
     }
+
     let pods = pods.unwrap_or_default();
     Some(match (namespaces, pods.is_empty()) {
         (Some(namespaces), _) => Peer::of_pods(namespaces, pods),
@@ -335,8 +343,10 @@ fn ports(list: Option<&[NetworkPolicyPort]>, at: &str, reporter: &mut Reporter<'
         rule.blocks.push(Ports::ANY);
         return rule;
     };
+
     for (index, port) in list.iter().enumerate() {
         let field = |name: &str| format!("{at}.ports[{index}].{name}");
+        // A skipped port allows nothing: only an empty list stands for all ports.
         let Some(proto) = proto_number(port.protocol.as_deref()) else {
             reporter.add(
                 field("protocol"),
@@ -344,6 +354,7 @@ fn ports(list: Option<&[NetworkPolicyPort]>, at: &str, reporter: &mut Reporter<'
             );
             continue;
         };
+
         match &port.port {
             None => rule.blocks.push(Ports::all_of(proto)),
             Some(IntOrString::String(name)) => rule.named.push((name.clone(), proto)),

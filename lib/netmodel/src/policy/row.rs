@@ -138,6 +138,7 @@ impl Rule {
 impl Row {
     /// Adds a rule that matches too.
     pub(crate) fn add(&mut self, rule: Rule) {
+        // A Pass in the admin tier leaves the decision to the other rule, so both are kept.
         let current = if rule.tier == Tier::Admin {
             &mut self.admin
         } else {
@@ -162,6 +163,22 @@ impl Ports {
         bits: 0,
     };
 
+    /// Sorts after all ports. The end of a range of keys.
+    pub(crate) const LAST: Self = Self {
+        proto: u8::MAX,
+        port: u16::MAX,
+        bits: u8::MAX,
+    };
+
+    /// One port of a protocol.
+    pub(crate) const fn single(proto: u8, port: u16) -> Self {
+        Self {
+            proto,
+            port,
+            bits: 16,
+        }
+    }
+
     /// All ports of a protocol.
     pub const fn all_of(proto: u8) -> Self {
         Self {
@@ -174,6 +191,7 @@ impl Ports {
     /// The smallest number of blocks that cover `first..=last`: at most 30.
     pub fn range(proto: u8, first: u16, last: u16) -> Vec<Self> {
         let mut blocks = Vec::new();
+        // Wider than a port, because it passes 65535 at the end.
         let mut port = u32::from(first);
         while port <= u32::from(last) {
             // As large as the alignment of the start and the end allow.

@@ -93,12 +93,11 @@ impl PodGroup {
 
     /// The cost of its selectors, which is about their number of requirements.
     pub fn cost(&self) -> usize {
-        self.pods.cost()
-            + if let Scope::Selected(selector) = &self.scope {
-                selector.cost()
-            } else {
-                0
-            }
+        let of_namespaces = match &self.scope {
+            Scope::Selected(selector) => selector.cost(),
+            Scope::Own(_) | Scope::Node => 0,
+        };
+        self.pods.cost() + of_namespaces
     }
 
     /// Whether pods of this namespace can be members.

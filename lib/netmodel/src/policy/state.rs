@@ -141,6 +141,7 @@ fn set<K: Ord + Clone, V: PartialEq + Clone>(
             delta.insert(key, None);
         }
         (btree_map::Entry::Occupied(mut slot), Some(value)) => {
+            // An unchanged value costs no write to the kernel.
             if *slot.get() != value {
                 slot.insert(value.clone());
                 delta.insert(key, Some(value));

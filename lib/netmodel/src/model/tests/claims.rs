@@ -65,7 +65,7 @@ fn a_deferred_service_gives_up_its_address_when_another_gets_it() {
 
 proptest! {
     #[test]
-    fn a_contested_address_goes_by_precedence_and_passes_on(order in Just([0, 1, 2, 3]).prop_shuffle(), defer: bool) {
+    fn a_conflicting_address_goes_by_precedence_and_passes_on(order in Just([0, 1, 2, 3]).prop_shuffle(), defer: bool) {
         let address = "192.0.2.1";
         let best_first = [
             claimant("z-cluster", 9, [address, "", ""]),

@@ -15,10 +15,10 @@ fn headless_external_and_foreign_services_have_no_tables() {
     let external = service(
         json!({"type": "ExternalName", "externalName": "a.example", "ports": [{"port": 80}]}),
     );
-    let mut labelled = web();
-    labelled.metadata.labels =
+    let mut labeled = web();
+    labeled.metadata.labels =
         Some([("service.kubernetes.io/headless".to_owned(), String::new())].into());
-    for object in [foreign, headless, labelled, external] {
+    for object in [foreign, headless, labeled, external] {
         let mut model = Model::new(node());
         assert_eq!(text(&model.upsert_service(&object)), Vec::<String>::new());
         model.upsert_service(&web());

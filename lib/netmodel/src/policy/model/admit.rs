@@ -75,6 +75,20 @@ pub(super) struct Charge {
     is_audit: bool,
 }
 
+/// A claim in the quota of the ClusterNetworkPolicies, or in that of the NetworkPolicies.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Claim {
+    is_cluster: bool,
+    name: ObjectName,
+}
+
+/// How a policy's rules use one peer.
+#[derive(Default)]
+struct PeerUse {
+    ports: u64,
+    count: u64,
+}
+
 impl Charge {
     /// The rows of one namespace's subjects for the identities of a namespace.
     fn between(&self, subjects: &str, peers: &str) -> u64 {
@@ -82,6 +96,15 @@ impl Charge {
             .get(subjects)
             .zip(self.identities.get(peers))
             .map_or(0, |(len, rows)| len.saturating_mul(*rows))
+    }
+
+    /// Like [`Self::between`], but 0 unless the policy is in this mode.
+    fn between_in_mode(&self, subjects: &str, peers: &str, is_audit: bool) -> u64 {
+        if self.is_audit == is_audit {
+            self.between(subjects, peers)
+        } else {
+            0
+        }
     }
 
     /// The rows of one namespace's subjects that no other tenant can add to.
@@ -111,6 +134,17 @@ impl Quotas {
         }
     }
 
+    /// Sets the size of a claim. Returns the claims whose decision may have changed.
+    fn set(&mut self, claim: Claim, rows: u64) -> Vec<Claim> {
+        let is_cluster = claim.is_cluster;
+        let moved = self.of_kind(is_cluster).set(&claim.name, rows);
+        let others = moved.into_iter().map(|other| Claim {
+            is_cluster,
+            name: ObjectName::clone(&other),
+        });
+        others.chain([claim]).collect()
+    }
+
     fn of(&mut self, policy: &ObjectName) -> &mut Quota {
         self.of_kind(policy.is_cluster_scoped())
     }
@@ -127,16 +161,15 @@ impl Quotas {
 impl PolicyModel {
     /// Sets or removes a policy, and updates the policies that the change admits or displaces.
     pub(super) fn admit(&mut self, name: &ObjectName, policy: Option<Policy>) {
-        for other in self
-            .peer_quota
-            .of(name)
-            .set(name, policy.as_ref().map_or(0, peers_len))
-        {
+        let len = policy.as_ref().map_or(0, peers_len);
+        for other in self.peer_quota.of(name).set(name, len) {
+            // `policies` has only the closed form of a parked policy.
             let parked = self.parked.remove(&*other);
             let policy =
                 parked.or_else(|| self.policies.get(&*other).map(|entry| entry.policy.clone()));
             self.place(&other, policy);
         }
+
         self.parked.remove(name);
         self.place(name, policy);
         self.compile();
@@ -146,6 +179,7 @@ impl PolicyModel {
         match (policy, self.peer_quota.of(name).refusal(name)) {
             (Some(policy), Some(refusal)) => {
                 self.refuse(name, Cause::Limit, "peers and address blocks", refusal);
+                // Ignoring the policy instead would leave its pods open.
                 self.set_policy(name, Some(policy.closed()));
                 self.parked.insert(name.clone(), policy);
             }
@@ -160,86 +194,101 @@ impl PolicyModel {
         for name in std::mem::take(&mut self.uncounted) {
             let old = self.charged.remove(&name).unwrap_or_default();
             let new = self.charge_of(&name);
-            let all: BTreeSet<&String> =
-                old.identities.keys().chain(new.identities.keys()).collect();
-            let differing = all
-                .iter()
-                .copied()
-                .filter(|it| old.identities.get(*it) != new.identities.get(*it));
-            let differing: BTreeSet<&String> = differing.collect();
-            let set = |quota: &mut Quota, claim: ObjectName, rows| {
-                let moved = quota
-                    .set(&claim, rows)
-                    .into_iter()
-                    .map(|other| ObjectName::clone(&other));
-                moved
-                    .chain([claim])
-                    .map(|claim| (name.is_cluster_scoped(), claim))
+            changed.extend(self.claim_own_rows(&name, &old, &new));
+            foreign.extend(self.claim_foreign_rows(&name, &old, &new));
+            if !new.subjects.is_empty() {
+                self.charged.insert(name, new);
+            }
+        }
+
+        // Decisions are applied last, because a later claim can reverse them.
+        for claim in foreign {
+            self.admit_peers(claim.is_cluster, &claim.name);
+        }
+        for claim in changed {
+            self.admit_policy(claim.is_cluster, &claim.name);
+        }
+    }
+
+    /// Updates a policy's claims in `row_quota`: one for each namespace of its subjects.
+    fn claim_own_rows(&mut self, policy: &ObjectName, old: &Charge, new: &Charge) -> Vec<Claim> {
+        let mut changed = Vec::new();
+        for own in keys_of_both(&old.subjects, &new.subjects) {
+            let claim = Claim {
+                is_cluster: policy.is_cluster_scoped(),
+                name: ObjectName::new(own, &policy.name),
             };
-            for own in old
-                .subjects
-                .keys()
-                .chain(new.subjects.keys())
-                .collect::<BTreeSet<_>>()
-            {
-                changed.extend(set(
-                    self.row_quota.of(&name),
-                    ObjectName::new(own, &name.name),
-                    new.own(own),
-                ));
-                let is_alike =
-                    (old.subjects.get(own), old.is_audit) == (new.subjects.get(own), new.is_audit);
-                for &peers in if is_alike { &differing } else { &all }
-                    .iter()
-                    .filter(|peers| **peers != own)
-                {
-                    for is_audit in BTreeSet::from([old.is_audit, new.is_audit]) {
-                        let rows = |it: &Charge| {
-                            if it.is_audit == is_audit {
-                                it.between(own, peers)
-                            } else {
-                                0
-                            }
-                        };
-                        let quota = self.foreign_quota.of(&name);
-                        let claim = ObjectName::new(account(own, is_audit), peers);
-                        let others = quota.size(&claim).saturating_sub(rows(&old));
-                        foreign.extend(set(quota, claim, others.saturating_add(rows(&new))));
-                    }
+            changed.extend(self.row_quota.set(claim, new.own(own)));
+        }
+        changed
+    }
+
+    /// Updates a policy's part of the claims in `foreign_quota`.
+    fn claim_foreign_rows(
+        &mut self,
+        policy: &ObjectName,
+        old: &Charge,
+        new: &Charge,
+    ) -> Vec<Claim> {
+        let all = keys_of_both(&old.identities, &new.identities);
+        let mut differing = all.clone();
+        differing.retain(|peers| old.identities.get(*peers) != new.identities.get(*peers));
+
+        let mut changed = Vec::new();
+        for own in keys_of_both(&old.subjects, &new.subjects) {
+            // With the same subjects, only the namespaces whose identities differ need an update.
+            let is_alike =
+                old.subjects.get(own) == new.subjects.get(own) && old.is_audit == new.is_audit;
+            let namespaces = if is_alike { &differing } else { &all };
+
+            for &peers in namespaces.iter().filter(|peers| **peers != own) {
+                // A policy that changes its mode moves its rows from one claim to the other.
+                for is_audit in BTreeSet::from([old.is_audit, new.is_audit]) {
+                    let name = ObjectName::new(account(own, is_audit), peers);
+                    // Policies share the claim, so only this one's part is replaced.
+                    let total = self.foreign_quota.of(policy).size(&name);
+                    let rows = total
+                        .saturating_sub(old.between_in_mode(own, peers, is_audit))
+                        .saturating_add(new.between_in_mode(own, peers, is_audit));
+
+                    let claim = Claim {
+                        is_cluster: policy.is_cluster_scoped(),
+                        name,
+                    };
+                    changed.extend(self.foreign_quota.set(claim, rows));
                 }
             }
-            self.charged
-                .extend((!new.subjects.is_empty()).then_some((name, new)));
         }
-        foreign
-            .into_iter()
-            .for_each(|(is_cluster, claim)| self.admit_peers(is_cluster, &claim));
-        for (is_cluster, claim) in changed {
-            let name = ObjectName::new(if is_cluster { "" } else { &claim.namespace }, &claim.name);
-            let refusal = self.row_quota.of(&name).refusal(&claim);
-            let Some(PolicyEntry { closed_in, .. }) = self.policies.get_mut(&name) else {
-                continue;
-            };
-            let is_changed = match refusal {
-                Some(_) => closed_in.insert(claim.namespace.clone()),
-                None => closed_in.remove(&claim.namespace),
-            };
-            if !is_changed {
-                continue;
+        changed
+    }
+
+    /// Applies the decision on a claim in `row_quota`.
+    fn admit_policy(&mut self, is_cluster: bool, claim: &ObjectName) {
+        // The claim has the subjects' namespace, which a ClusterNetworkPolicy's name lacks.
+        let name = ObjectName::new(if is_cluster { "" } else { &claim.namespace }, &claim.name);
+        let refusal = self.row_quota.of(&name).refusal(claim);
+        let Some(PolicyEntry { closed_in, .. }) = self.policies.get_mut(&name) else {
+            return;
+        };
+        let is_changed = match refusal {
+            Some(_) => closed_in.insert(claim.namespace.clone()),
+            None => closed_in.remove(&claim.namespace),
+        };
+        if !is_changed {
+            return;
+        }
+
+        for (&id, subject) in &self.subjects {
+            if subject.policies.contains(&name) {
+                self.dirty.insert(id, Dirty::All);
             }
-            let selected = self
-                .subjects
-                .iter()
-                .filter(|(_, subject)| subject.policies.contains(&name));
-            self.dirty
-                .extend(selected.map(|(&subject, _)| (subject, Dirty::All)));
-            if let Some(refusal) = refusal {
-                let what = format!(
-                    "pods of namespace {} on this node times peers times ports",
-                    claim.namespace
-                );
-                self.refuse(&name, Cause::LocalLimit, &what, refusal);
-            }
+        }
+        if let Some(refusal) = refusal {
+            let what = format!(
+                "pods of namespace {} on this node times peers times ports",
+                claim.namespace
+            );
+            self.refuse(&name, Cause::LocalLimit, &what, refusal);
         }
     }
 
@@ -282,10 +331,13 @@ impl PolicyModel {
         } else {
             refused.remove(peers)
         };
-        all.extend((!refused.is_empty()).then(|| (own.clone(), refused)));
+        if !refused.is_empty() {
+            all.insert(own.clone(), refused);
+        }
         if !is_changed {
             return;
         }
+
         let is_audit = own.ends_with(AUDIT_SUFFIX);
         let own = own.trim_end_matches(AUDIT_SUFFIX);
         let subjects = self
@@ -294,34 +346,31 @@ impl PolicyModel {
             .filter(|id| self.namespace_of(**id) == Some(own));
         self.dirty
             .extend(subjects.map(|id| (*id, Dirty::All)).collect::<Vec<_>>());
-        let policies = self
-            .charged
-            .iter()
-            .filter(|(name, it)| (name.is_cluster_scoped(), it.is_audit) == (is_cluster, is_audit));
-        if let Some((refusal, (name, _))) =
-            refusal.zip(policies.max_by_key(|(_, charge)| charge.between(own, peers)))
-        {
+
+        // The Event goes to the policy that needs the most of these rows.
+        let is_alike = |name: &ObjectName, charge: &Charge| {
+            name.is_cluster_scoped() == is_cluster && charge.is_audit == is_audit
+        };
+        let policies = self.charged.iter().filter(|(name, it)| is_alike(name, it));
+        let largest = policies.max_by_key(|(_, charge)| charge.between(own, peers));
+        let Some((refusal, (name, _))) = refusal.zip(largest) else {
+            return;
+        };
+
+        let (kind, what) = if is_cluster {
+            let what = format!("for namespace {own} and its peers in {peers}, {refusal}");
+            ("ClusterNetworkPolicy", what)
+        } else {
             // A tenant may not learn about other namespaces.
-            let (kind, what) = match is_cluster {
-                true => (
-                    "ClusterNetworkPolicy",
-                    format!("for namespace {own} and its peers in {peers}, {refusal}"),
-                ),
-                false => (
-                    "NetworkPolicy",
-                    "the peers in another namespace need too many rows".to_owned(),
-                ),
-            };
-            let cause = Cause::LocalLimit(format!(
-                "{what}; on this node, rules that select these peers by pod labels or named ports fail closed for them"
-            ));
-            self.tables.delta.problems.push(Problem::limit(
-                kind,
-                name,
-                "spec.ingress and spec.egress",
-                cause,
-            ));
-        }
+            let what = "the peers in another namespace need too many rows";
+            ("NetworkPolicy", what.to_owned())
+        };
+        let cause = Cause::LocalLimit(format!(
+            "{what}; on this node, rules that select these peers by pod labels or named ports \
+             fail closed for them"
+        ));
+        let problem = Problem::limit(kind, name, "spec.ingress and spec.egress", cause);
+        self.tables.delta.problems.push(problem);
     }
 
     fn charge_of(&self, name: &ObjectName) -> Charge {
@@ -333,16 +382,17 @@ impl PolicyModel {
         for namespace in selected.filter_map(|(id, _)| self.namespace_of(*id)) {
             *charge.subjects.entry(namespace.to_owned()).or_default() += 1;
         }
-        let Some(entry) = self
-            .policies
-            .get(name)
-            .filter(|_| !charge.subjects.is_empty())
-        else {
+
+        // A policy without local subjects has no rows.
+        if charge.subjects.is_empty() {
+            return charge;
+        }
+        let Some(entry) = self.policies.get(name) else {
             return charge;
         };
         charge.is_audit = entry.policy.is_audit;
-        // The ports of each distinct peer, and the number of its uses.
-        let mut uses = BTreeMap::<&Peer, (u64, u64)>::new();
+
+        let mut uses = BTreeMap::<&Peer, PeerUse>::new();
         for rule in entry.policy.ingress.iter().chain(&entry.policy.egress) {
             for (peers, ports) in [
                 (&rule.peers, rule.blocks.len()),
@@ -350,17 +400,20 @@ impl PolicyModel {
             ] {
                 for peer in peers {
                     let sum = uses.entry(peer).or_default();
-                    *sum = (sum.0 + ports as u64, sum.1 + 1);
+                    sum.ports += ports as u64;
+                    sum.count += 1;
                 }
             }
         }
-        for (peer, (ports, count)) in uses {
+
+        for (peer, PeerUse { ports, count }) in uses {
             let group = self.group_of(peer);
             for (namespace, ids) in group.iter().flat_map(|group| &group.identities) {
                 *charge.identities.entry(namespace.clone()).or_default() +=
                     ports * ids.len() as u64;
             }
             charge.other += match peer {
+                // Its rows are counted above, but each use takes time even without members.
                 Peer::Group(GroupKey::Pods { .. }) => count,
                 _ => ports * group.map_or(1, |group| group.members.len().max(1)) as u64,
             };
@@ -386,13 +439,16 @@ impl PolicyModel {
             ),
         };
         let cause = cause(format!("for {what}, {refusal}; {effect}"));
-        self.problem(vec![Problem::limit(
-            kind,
-            name,
-            "spec.ingress and spec.egress",
-            cause,
-        )]);
+        let problem = Problem::limit(kind, name, "spec.ingress and spec.egress", cause);
+        self.problem(vec![problem]);
     }
+}
+
+fn keys_of_both<'a>(
+    old: &'a BTreeMap<String, u64>,
+    new: &'a BTreeMap<String, u64>,
+) -> BTreeSet<&'a String> {
+    old.keys().chain(new.keys()).collect()
 }
 
 /// The namespace of a claim in `foreign_quota`.
@@ -404,6 +460,7 @@ fn account(namespace: &str, is_audit: bool) -> String {
 fn peers_len(policy: &Policy) -> u64 {
     let len = |key: &GroupKey| match key {
         GroupKey::Domain(_) => DOMAIN_PEERS,
+        // Tenants cannot write such a policy, so its selectors have no surcharge.
         _ if policy.tier != Tier::NetworkPolicy => key.blocks().len(),
         GroupKey::Block { except, .. } => {
             key.blocks().len() + if except.is_empty() { 0 } else { EXCEPT_PEERS }
@@ -416,13 +473,13 @@ fn peers_len(policy: &Policy) -> u64 {
         GroupKey::Pods { pods, .. } => pods.cost(),
         GroupKey::Namespace(_) => 1,
     };
+
     let groups: BTreeSet<GroupKey> = groups_of(policy).into_iter().collect();
-    let parts: usize = policy
-        .ingress
-        .iter()
-        .chain(&policy.egress)
-        .map(|rule| 1 + rule.peers.len())
-        .sum();
-    (groups.iter().map(|key| len(key).max(1)).sum::<usize>()
-        + parts.saturating_sub(groups.len()) / 4) as u64
+    let of_groups: usize = groups.iter().map(|key| len(key).max(1)).sum();
+
+    // Rules and repeated peers need no group, but still take time to compile.
+    let rules = policy.ingress.iter().chain(&policy.egress);
+    let parts: usize = rules.map(|rule| 1 + rule.peers.len()).sum();
+    let of_others = parts.saturating_sub(groups.len()) / 4;
+    (of_groups + of_others) as u64
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Dirty, PolicyModel, Subject};
+use super::{Dirty, PolicyEntry, PolicyModel, Subject};
 use crate::identity::{FAILSAFE, NODE, UNKNOWN_POD};
 use crate::policy::failsafe::failsafe;
 use crate::policy::group::{Group, GroupKey, Peer};
@@ -21,8 +21,22 @@ const TABLES: [(Direction, bool); 4] = [
     (Direction::Egress, true),
 ];
 
-/// A peer, and the policies that may have rules for it; `None` for all.
-type Only<'a> = (u32, Option<&'a BTreeSet<ObjectName>>);
+/// Comes before every rule of a NodeNetworkPolicy, whose priorities start at 1.
+const FAILSAFE_RULE: Rule = Rule {
+    policy: FAILSAFE,
+    tier: Tier::Admin,
+    priority: 0,
+    index: 0,
+    action: Action::Accept,
+};
+
+/// The one peer whose rows are compiled.
+#[derive(Clone, Copy)]
+struct Only<'a> {
+    peer: u32,
+    /// The policies that may have rules for it; `None` for all.
+    users: Option<&'a BTreeSet<ObjectName>>,
+}
 
 /// The peers that get rows.
 #[derive(Clone, Copy, Default)]
@@ -39,21 +53,26 @@ impl PolicyModel {
         if self.is_in_batch {
             return;
         }
+
+        // In this order: the quota counts the groups' members, and decides which rows exist.
         self.update_block_groups();
         self.admit_rows();
         self.compile_node();
+
+        // Many subjects have the same changed peer, so its users are found once.
         let mut users = BTreeMap::new();
         for (subject, dirty) in std::mem::take(&mut self.dirty) {
             match dirty {
                 Dirty::Peers(peers) if peers.len() <= SINGLE_PEERS => {
                     for peer in peers {
                         let users = users.entry(peer).or_insert_with(|| self.users_of(peer));
-                        self.compile_rows(subject, Some((peer, users.as_ref())));
+                        let users = users.as_ref();
+                        self.compile_rows(subject, Some(Only { peer, users }));
                     }
                     // The Deny for a refused namespace depends on all its identities.
-                    self.refused_ids(subject)
-                        .into_iter()
-                        .for_each(|id| self.compile_rows(subject, Some((id, None))));
+                    for peer in self.refused_ids(subject) {
+                        self.compile_rows(subject, Some(Only { peer, users: None }));
+                    }
                 }
                 Dirty::All | Dirty::Peers(_) => self.compile_rows(subject, None),
             }
@@ -64,18 +83,19 @@ impl PolicyModel {
 
     /// The node has names and rows only while a policy selects it.
     fn compile_node(&mut self) {
-        let Some(node) = self
-            .subjects
-            .get(&NODE)
-            .filter(|_| self.dirty.contains_key(&NODE))
-        else {
+        if !self.dirty.contains_key(&NODE) {
+            return;
+        }
+        let Some(node) = self.subjects.get(&NODE) else {
             return;
         };
+
         let is_selected = !node.policies.is_empty();
         let enforced = self.enforcement_of(node);
         if !is_selected {
             self.subjects.remove(&NODE);
         }
+
         self.tables.set_node(enforced);
         for (id, text) in [(NODE, "this node"), (FAILSAFE, "policy failsafe")] {
             self.tables
@@ -85,15 +105,15 @@ impl PolicyModel {
 
     /// The policies with a group that has a peer. `None` for a wildcard, which is in no group.
     fn users_of(&self, peer: u32) -> Option<BTreeSet<ObjectName>> {
+        if peer <= UNKNOWN_POD {
+            return None;
+        }
         let groups = self
             .groups
             .values()
             .filter(|group| group.members.contains(&peer));
-        (peer > UNKNOWN_POD).then(|| {
-            groups
-                .flat_map(|group| group.users.keys().cloned())
-                .collect()
-        })
+        let users = groups.flat_map(|group| group.users.keys().cloned());
+        Some(users.collect())
     }
 
     /// The peers of the rules that differ between two versions of a policy. Stops when there are
@@ -101,11 +121,12 @@ impl PolicyModel {
     pub(super) fn changed_peers(&self, old: &Policy, new: &Policy) -> BTreeSet<u32> {
         let mut peers = BTreeSet::new();
         for (old, new) in [(&old.ingress, &new.ingress), (&old.egress, &new.egress)] {
+            // Rows name a rule by its index, so a rule that has moved counts as changed.
             let pairs = (0..old.len().max(new.len())).map(|index| [old.get(index), new.get(index)]);
             for rule in pairs.filter(|[old, new]| old != new).flatten().flatten() {
                 for peer in rule.peers.iter().chain(&rule.named_peers) {
                     self.each_peer(std::slice::from_ref(peer), Filter::default(), |peer| {
-                        peers.extend([peer]);
+                        peers.insert(peer);
                     });
                     if peers.len() > SINGLE_PEERS {
                         return peers.into_iter().take(SINGLE_PEERS + 1).collect();
@@ -119,7 +140,8 @@ impl PolicyModel {
     /// The rows of an identity, or only those with one peer.
     fn compile_rows(&mut self, subject: u32, only: Option<Only<'_>>) {
         let wanted = self.wanted(subject, only);
-        let (first, last) = only.map_or((0, u32::MAX), |(peer, _)| (peer, peer));
+        let (first, last) = only.map_or((0, u32::MAX), |only| (only.peer, only.peer));
+
         for (direction, is_audit) in TABLES {
             let key = |peer, ports| RowKey {
                 subject,
@@ -128,23 +150,14 @@ impl PolicyModel {
                 peer,
                 ports,
             };
-            let range = key(first, Ports::ANY)
-                ..=key(
-                    last,
-                    Ports {
-                        proto: u8::MAX,
-                        port: u16::MAX,
-                        bits: u8::MAX,
-                    },
-                );
+            let range = key(first, Ports::ANY)..=key(last, Ports::LAST);
             let current = self.tables.state.rows.range(range).map(|(key, _)| *key);
-            for key in current
-                .filter(|key| !wanted.contains_key(key))
-                .collect::<Vec<_>>()
-            {
+            let stale: Vec<RowKey> = current.filter(|key| !wanted.contains_key(key)).collect();
+            for key in stale {
                 self.tables.set_row(key, None);
             }
         }
+
         for (key, row) in wanted {
             self.tables.set_row(key, Some(row));
         }
@@ -157,12 +170,14 @@ impl PolicyModel {
         else {
             return rows;
         };
-        let (only, users) = only.unzip();
+        let users = only.and_then(|only| only.users);
+        let only = only.map(|only| only.peer);
         let selecting: Vec<_> = current
             .policies
             .iter()
             .filter_map(|name| self.policies.get_key_value(name))
             .collect();
+
         for (direction, is_audit) in TABLES {
             let applies =
                 |policy: &Policy| policy.enforced.is(direction) && (is_audit || !policy.is_audit);
@@ -170,9 +185,11 @@ impl PolicyModel {
                 .iter()
                 .copied()
                 .filter(|(_, entry)| applies(&entry.policy));
+            // Without a policy in audit mode, these rows would repeat the enforced ones.
             if is_audit && !entries.clone().any(|(_, entry)| entry.policy.is_audit) {
                 continue;
             }
+
             let key = |peer, ports| RowKey {
                 subject,
                 direction,
@@ -181,100 +198,84 @@ impl PolicyModel {
                 ports,
             };
             let mut add = |peer, ports, rule| rows.entry(key(peer, ports)).or_default().add(rule);
+
             let isolating = entries
                 .clone()
                 .map(|(_, entry)| entry)
                 .find(|it| it.policy.tier == Tier::NetworkPolicy);
-            let default = match isolating {
-                // Also without any policy: the endpoint's flags are set before its rows are
-                // committed.
-                None => Some(Rule::DEFAULT),
-                // Programs audit only if they find a row for any peer.
-                Some(entry) => is_audit.then_some(Rule {
-                    policy: entry.id,
-                    ..Rule::ISOLATED
-                }),
-            };
-            if let Some(rule) = default.filter(|_| only.is_none_or(|peer| peer == ANYONE)) {
-                add(ANYONE, Ports::ANY, rule);
-            }
-            if subject == NODE && only.is_none_or(|peer| peer == ANYONE) {
-                let more = selecting
-                    .iter()
-                    .flat_map(|(_, entry)| &entry.policy.failsafe);
-                let rule = Rule {
-                    policy: FAILSAFE,
-                    tier: Tier::Admin,
-                    priority: 0,
-                    index: 0,
-                    action: Action::Accept,
-                };
-                failsafe(direction, &self.failsafe, more.copied())
-                    .for_each(|ports| add(ANYONE, ports, rule));
-            }
-            let entries = entries
-                .filter(|(name, _)| users.flatten().is_none_or(|users| users.contains(*name)));
-            for (name, entry) in
-                entries.filter(|(_, it)| isolating.is_none() || it.policy.tier != Tier::Baseline)
-            {
-                let filter = Filter {
-                    only,
-                    refused: self.refused_peers(
-                        name.is_cluster_scoped(),
-                        entry.policy.is_audit,
-                        namespace,
-                    ),
-                };
-                let closed = entry
-                    .closed_in
-                    .contains(namespace)
-                    .then(|| entry.policy.closed());
-                let Policy {
-                    tier,
-                    priority,
-                    ingress,
-                    egress,
-                    ..
-                } = closed.as_ref().unwrap_or(&entry.policy);
-                for (index, rule) in if direction == Direction::Ingress {
-                    ingress
-                } else {
-                    egress
+            if only.is_none_or(|peer| peer == ANYONE) {
+                if let Some(rule) = default_rule(isolating, is_audit) {
+                    add(ANYONE, Ports::ANY, rule);
                 }
-                .iter()
-                .enumerate()
-                {
-                    let index = u16::try_from(index).unwrap_or(u16::MAX);
-                    let own = Rule {
-                        policy: entry.id,
-                        tier: *tier,
-                        priority: *priority,
-                        index,
-                        action: rule.action,
-                    };
-                    if !rule.blocks.is_empty() {
-                        self.each_peer(&rule.peers, filter, |peer| {
-                            rule.blocks.iter().for_each(|&ports| add(peer, ports, own));
-                        });
+                if subject == NODE {
+                    let servers = selecting.iter().flat_map(|(_, it)| &it.policy.failsafe);
+                    for ports in failsafe(direction, &self.failsafe, servers.copied()) {
+                        add(ANYONE, ports, FAILSAFE_RULE);
                     }
-                    self.each_named(rule, direction, subject, filter, |peer, ports| {
-                        add(peer, ports, own);
-                    });
-                    self.each_refused(rule, filter, |peer| {
-                        add(
-                            peer,
-                            Ports::ANY,
-                            Rule {
-                                action: Action::Deny,
-                                ..own
-                            },
-                        );
-                    });
                 }
+            }
+
+            for (name, entry) in entries {
+                let may_have_peer = users.is_none_or(|users| users.contains(name));
+                // A NetworkPolicy decides on all traffic of the pods that it isolates.
+                let is_overridden = isolating.is_some() && entry.policy.tier == Tier::Baseline;
+                if !may_have_peer || is_overridden {
+                    continue;
+                }
+                let is_cluster = name.is_cluster_scoped();
+                let refused = self.refused_peers(is_cluster, entry.policy.is_audit, namespace);
+                let filter = Filter { only, refused };
+                let is_closed = entry.closed_in.contains(namespace);
+                self.each_row(entry, is_closed, direction, subject, filter, &mut add);
             }
         }
+
         inherit(&mut rows);
         rows
+    }
+
+    /// The peers and ports of each rule of a policy, or of its closed form.
+    fn each_row(
+        &self,
+        entry: &PolicyEntry,
+        is_closed: bool,
+        direction: Direction,
+        subject: u32,
+        filter: Filter<'_>,
+        mut add: impl FnMut(u32, Ports, Rule),
+    ) {
+        let closed = is_closed.then(|| entry.policy.closed());
+        let policy = closed.as_ref().unwrap_or(&entry.policy);
+        let rules = match direction {
+            Direction::Ingress => &policy.ingress,
+            Direction::Egress => &policy.egress,
+        };
+
+        for (index, rule) in rules.iter().enumerate() {
+            let own = Rule {
+                policy: entry.id,
+                tier: policy.tier,
+                priority: policy.priority,
+                index: u16::try_from(index).unwrap_or(u16::MAX),
+                action: rule.action,
+            };
+
+            // A rule with only named ports is not charged for a pass over these peers.
+            if !rule.blocks.is_empty() {
+                self.each_peer(&rule.peers, filter, |peer| {
+                    rule.blocks.iter().for_each(|&ports| add(peer, ports, own));
+                });
+            }
+            self.each_named(rule, direction, subject, filter, |peer, ports| {
+                add(peer, ports, own);
+            });
+
+            let deny = Rule {
+                action: Action::Deny,
+                ..own
+            };
+            self.each_refused(rule, filter, |peer| add(peer, Ports::ANY, deny));
+        }
     }
 
     /// The named ports of a rule. For ingress, the selected pods define their numbers, and for
@@ -288,47 +289,37 @@ impl PolicyModel {
         mut add: impl FnMut(u32, Ports),
     ) {
         self.each_peer(&rule.named_peers, filter, |peer| {
-            let of = if direction == Direction::Ingress {
-                subject
-            } else {
-                peer
+            let owner = match direction {
+                Direction::Ingress => subject,
+                Direction::Egress => peer,
             };
-            if of == UNKNOWN_POD {
-                rule.named
-                    .iter()
-                    .for_each(|(_, proto)| add(peer, Ports::all_of(*proto)));
+            // An unknown pod may have the name on any port, so a Deny must cover them all.
+            if owner == UNKNOWN_POD {
+                for (_, proto) in &rule.named {
+                    add(peer, Ports::all_of(*proto));
+                }
             }
-            let Some(entry) = self.identities.get(&of) else {
+
+            let Some(entry) = self.identities.get(&owner) else {
                 return;
             };
-            for (named, &port) in rule
-                .named
-                .iter()
-                .filter_map(|named| entry.key.ports.get_key_value(named))
-            {
-                add(
-                    peer,
-                    Ports {
-                        proto: named.1,
-                        port,
-                        bits: 16,
-                    },
-                );
+            for named @ (_, proto) in &rule.named {
+                if let Some(&port) = entry.key.ports.get(named) {
+                    add(peer, Ports::single(*proto, port));
+                }
             }
         });
     }
 
     /// The ids of the refused namespaces for which a rule fails closed by denying everything.
     fn each_refused(&self, rule: &PolicyRule, filter: Filter<'_>, mut visit: impl FnMut(u32)) {
+        // An Accept rule fails closed by having no rows.
         let Some(refused) = filter.refused.filter(|_| rule.action != Action::Accept) else {
             return;
         };
-        for group in rule
-            .peers
-            .iter()
-            .chain(&rule.named_peers)
-            .filter_map(|peer| self.group_of(peer))
-        {
+
+        let peers = rule.peers.iter().chain(&rule.named_peers);
+        for group in peers.filter_map(|peer| self.group_of(peer)) {
             let matched = refused
                 .iter()
                 .filter(|name| group.identities.contains_key(*name));
@@ -348,17 +339,19 @@ impl PolicyModel {
         }
     }
 
-    fn each_peer(
-        &self,
-        peers: &[Peer],
-        Filter { only, refused }: Filter<'_>,
-        mut visit: impl FnMut(u32),
-    ) {
-        if only.and_then(|id| Some(refused?.contains(self.namespace_of(id)?))) == Some(true) {
+    fn each_peer(&self, peers: &[Peer], filter: Filter<'_>, mut visit: impl FnMut(u32)) {
+        let Filter { only, refused } = filter;
+        // The identities of a refused namespace get no rows.
+        if let Some(refused) = refused
+            && let Some(namespace) = only.and_then(|id| self.namespace_of(id))
+            && refused.contains(namespace)
+        {
             return;
         }
+
         let nobody = BTreeSet::new();
         for peer in peers {
+            // By namespace, so that skipping a refused one costs nothing for each identity.
             if let (Some(refused), None, Peer::Group(GroupKey::Pods { .. })) = (refused, only, peer)
             {
                 let all = self
@@ -370,6 +363,7 @@ impl PolicyModel {
                     .for_each(|id| visit(*id));
                 continue;
             }
+
             let (fixed, members) = match peer {
                 Peer::Anyone => (Some(ANYONE), &nobody),
                 Peer::AnyPod => (Some(ANY_POD), &nobody),
@@ -419,6 +413,7 @@ impl PolicyModel {
         let Some(entry) = self.identities.get(&identity) else {
             return BTreeSet::new();
         };
+        // ClusterNetworkPolicies have the empty namespace.
         let candidates = ["", &entry.key.namespace]
             .into_iter()
             .flat_map(|namespace| {
@@ -432,24 +427,37 @@ impl PolicyModel {
     }
 }
 
+/// The rule for traffic that no other rule matches. `isolating` is a NetworkPolicy of the subject.
+fn default_rule(isolating: Option<&PolicyEntry>, is_audit: bool) -> Option<Rule> {
+    match isolating {
+        // Also without any policy: the endpoint's flags are set before its rows are committed.
+        None => Some(Rule::DEFAULT),
+        // Programs audit only if they find a row for any peer.
+        Some(entry) => is_audit.then_some(Rule {
+            policy: entry.id,
+            ..Rule::ISOLATED
+        }),
+    }
+}
+
 /// Adds to each row the rules of the rows with the same peer whose ports contain its own, because
 /// the kernel finds only the narrowest. Those sort before it.
 fn inherit(rows: &mut BTreeMap<RowKey, Row>) {
     let mut wider: Vec<(RowKey, Row)> = Vec::new();
     for (key, row) in rows {
         let contains = |wide: &RowKey| {
-            RowKey {
+            let has_same_peer = RowKey {
                 ports: key.ports,
                 ..*wide
-            } == *key
-                && wide.ports.contains(key.ports.proto, key.ports.port)
+            } == *key;
+            has_same_peer && wide.ports.contains(key.ports.proto, key.ports.port)
         };
         while wider.pop_if(|(wide, _)| !contains(wide)).is_some() {}
-        wider
-            .last()
-            .into_iter()
-            .flat_map(|(_, wide)| wide.rules())
-            .for_each(|rule| row.add(rule));
+
+        // The nearest wider row has already inherited from the others.
+        if let Some((_, wide)) = wider.last() {
+            wide.rules().for_each(|rule| row.add(rule));
+        }
         wider.push((*key, *row));
     }
 }

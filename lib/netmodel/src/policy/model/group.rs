@@ -14,6 +14,7 @@ impl PolicyModel {
     /// Adds a policy's use of a group.
     pub(super) fn reference_group(&mut self, key: &GroupKey, policy: &ObjectName) {
         if !self.groups.contains_key(key) {
+            // First, because the new group's members are these blocks, or this domain's id.
             self.change_blocks(key, Self::reference_block);
             if let GroupKey::Domain(pattern) = key {
                 let id = self.allocate_id(&domain_text(pattern));
@@ -21,6 +22,7 @@ impl PolicyModel {
             }
             self.groups.insert(key.clone(), self.new_group(key));
         }
+
         if let Some(group) = self.groups.get_mut(key) {
             *group.users.entry(policy.clone()).or_default() += 1;
         }
@@ -37,9 +39,11 @@ impl PolicyModel {
                 group.users.remove(policy);
             }
         }
+
         if group.users.is_empty() {
             self.groups.remove(key);
             self.change_blocks(key, Self::release_block);
+            // The group's blocks may have been the last use of the namespace's id.
             self.drop_namespace_if_unused(&policy.namespace);
             if let GroupKey::Domain(pattern) = key
                 && let Some(&id) = self.tables.state.domains.get(pattern)
@@ -58,6 +62,7 @@ impl PolicyModel {
         let Some(namespace) = self.namespaces.get(&entry.key.namespace) else {
             return;
         };
+
         let mut changed = Vec::new();
         for (key, group) in &mut self.groups {
             if key.has_identity(&entry.key, &namespace.labels)
@@ -85,13 +90,15 @@ impl PolicyModel {
         let Some(namespace) = self.namespaces.get(name) else {
             return;
         };
+
         let mut changed: Vec<(u32, Vec<ObjectName>)> = Vec::new();
         for (key, group) in &mut self.groups {
-            let mut set = |id: u32, is: bool| {
-                let is_changed = if is && id == namespace.id {
+            let mut set = |id: u32, is_member: bool| {
+                // The namespace's own id is no identity, and must not be listed as one.
+                let is_changed = if is_member && id == namespace.id {
                     group.members.insert(id)
                 } else {
-                    group.set_identity(name, id, is)
+                    group.set_identity(name, id, is_member)
                 };
                 if is_changed {
                     changed.push((id, group.users.keys().cloned().collect()));
@@ -112,6 +119,7 @@ impl PolicyModel {
                 GroupKey::Block { .. } | GroupKey::Domain(_) => {}
             }
         }
+
         for (id, users) in changed {
             self.mark_users(users, id);
         }
@@ -124,18 +132,18 @@ impl PolicyModel {
             let Some(id) = self.namespaces.get(&namespace).map(|entry| entry.id) else {
                 continue;
             };
+
             let mut users = BTreeSet::new();
             for key in self.block_groups(&namespace).cloned().collect::<Vec<_>>() {
                 let members = self.blocks_in(Some(id), &key);
-                if let Some(group) = self
-                    .groups
-                    .get_mut(&key)
-                    .filter(|group| group.members != members)
+                if let Some(group) = self.groups.get_mut(&key)
+                    && group.members != members
                 {
                     group.members = members;
                     users.extend(group.users.keys().cloned());
                 }
             }
+
             let selected = self
                 .subjects
                 .iter()
@@ -148,6 +156,7 @@ impl PolicyModel {
 
     /// The groups of address blocks in the policies of a namespace.
     pub(super) fn block_groups(&self, name: &str) -> impl Iterator<Item = &GroupKey> {
+        // Keys sort by namespace first, and this is the smallest one in it.
         let first = GroupKey::Block {
             namespace: name.to_owned(),
             cidr: IpNet::default(),
@@ -170,32 +179,26 @@ impl PolicyModel {
                 found.map(|(_, entry)| entry.id).collect()
             }
             GroupKey::Pods { scope, pods } => {
-                let is = |id: &u32| {
-                    self.identities
-                        .get(id)
-                        .is_some_and(|entry| pods.matches(&entry.key.labels))
+                let is_selected = |id: &u32| {
+                    let identity = self.identities.get(id);
+                    identity.is_some_and(|entry| pods.matches(&entry.key.labels))
                 };
-                for (name, entry) in self
-                    .namespaces
-                    .iter()
-                    .filter(|(name, entry)| scope.has(name, &entry.labels))
-                {
-                    let found: BTreeSet<u32> =
-                        entry.identities.iter().copied().filter(is).collect();
-                    group
-                        .identities
-                        .extend((!found.is_empty()).then(|| (name.clone(), found)));
+                for (name, entry) in &self.namespaces {
+                    if !scope.has(name, &entry.labels) {
+                        continue;
+                    }
+                    let identities = entry.identities.iter().copied();
+                    let found: BTreeSet<u32> = identities.filter(is_selected).collect();
+                    if !found.is_empty() {
+                        group.identities.insert(name.clone(), found);
+                    }
                 }
                 group.identities.values().flatten().copied().collect()
             }
-            GroupKey::Domain(pattern) => self
-                .tables
-                .state
-                .domains
-                .get(pattern)
-                .copied()
-                .into_iter()
-                .collect(),
+            GroupKey::Domain(pattern) => {
+                let id = self.tables.state.domains.get(pattern);
+                id.copied().into_iter().collect()
+            }
             GroupKey::Block { namespace, .. } if namespace.is_empty() => self.blocks_in(None, key),
             // Left to `update_block_groups`.
             GroupKey::Block { .. } => BTreeSet::new(),
@@ -207,12 +210,12 @@ impl PolicyModel {
         let GroupKey::Block { cidr, .. } = key else {
             return BTreeSet::new();
         };
-        let later = self.blocks.range(
-            Block {
-                namespace,
-                net: *cidr,
-            }..,
-        );
+        // The blocks inside a network sort directly after it.
+        let first = Block {
+            namespace,
+            net: *cidr,
+        };
+        let later = self.blocks.range(first..);
         let inside = later
             .take_while(|(block, _)| block.namespace == namespace && cidr.contains(&block.net));
         inside
@@ -230,10 +233,12 @@ impl PolicyModel {
             return;
         };
         let namespace = (!name.is_empty()).then(|| self.ensure_namespace(name));
-        self.stale_blocks.extend(namespace.map(|_| name.clone()));
-        key.blocks()
-            .into_iter()
-            .for_each(|net| change(self, Block { namespace, net }, name));
+        if namespace.is_some() {
+            self.stale_blocks.insert(name.clone());
+        }
+        for net in key.blocks() {
+            change(self, Block { namespace, net }, name);
+        }
     }
 
     fn reference_block(&mut self, block: Block, namespace: &str) {
@@ -241,6 +246,7 @@ impl PolicyModel {
             entry.groups += 1;
             return;
         }
+
         let id = self.allocate_id(&block_text(block.net, namespace));
         self.blocks.insert(block, BlockEntry { id, groups: 1 });
         self.tables.set_block(block, Some(id));
@@ -255,6 +261,7 @@ impl PolicyModel {
         if entry.groups > 0 {
             return;
         }
+
         let id = entry.id;
         self.blocks.remove(&block);
         self.tables.set_block(block, None);
@@ -270,9 +277,12 @@ impl PolicyModel {
         id: u32,
         change: impl Fn(&mut BTreeSet<u32>) -> bool,
     ) {
+        // A namespace's groups are left to `update_block_groups`.
         if block.namespace.is_some() {
             return;
         }
+
+        // Only a group whose CIDR is the block or one of its supernets can have it.
         let mut changed = Vec::new();
         for net in std::iter::successors(Some(block.net), IpNet::supernet) {
             let first = GroupKey::Block {
@@ -280,12 +290,14 @@ impl PolicyModel {
                 cidr: net,
                 except: Vec::new(),
             };
-            let has_cidr = |key: &GroupKey| matches!(key, GroupKey::Block { namespace, cidr, .. } if namespace.is_empty() && *cidr == net);
-            for (key, group) in self
-                .groups
-                .range_mut(first..)
-                .take_while(|(key, _)| has_cidr(key))
-            {
+            let has_cidr = |key: &GroupKey| match key {
+                GroupKey::Block {
+                    namespace, cidr, ..
+                } => namespace.is_empty() && *cidr == net,
+                _ => false,
+            };
+            let later = self.groups.range_mut(first..);
+            for (key, group) in later.take_while(|(key, _)| has_cidr(key)) {
                 if key.has_block(&block.net) && change(&mut group.members) {
                     changed.extend(group.users.keys().cloned());
                 }
@@ -300,15 +312,17 @@ impl PolicyModel {
         if policies.is_empty() {
             return;
         }
+
         for (&subject, entry) in &self.subjects {
             if entry.policies.is_disjoint(&policies) {
                 continue;
             }
-            if let Dirty::Peers(peers) = self
+            let dirty = self
                 .dirty
                 .entry(subject)
-                .or_insert_with(|| Dirty::Peers(BTreeSet::new()))
-            {
+                .or_insert_with(|| Dirty::Peers(BTreeSet::new()));
+            // `Dirty::All` includes the peer already.
+            if let Dirty::Peers(peers) = dirty {
                 peers.insert(peer);
             }
         }

@@ -11,18 +11,18 @@ use crate::{ANY_POD, ANYONE};
 impl PolicyModel {
     /// Records that an identity is added, or about to be removed.
     pub(super) fn note_host_ports(&mut self, id: u32, is_added: bool) {
-        if self
-            .identities
-            .get(&id)
-            .is_none_or(|entry| entry.key.host_ports.is_empty())
-        {
+        let identity = self.identities.get(&id);
+        if identity.is_none_or(|entry| entry.key.host_ports.is_empty()) {
             return;
         }
-        let _changed = if is_added {
-            self.with_host_ports.insert(id)
+
+        if is_added {
+            self.with_host_ports.insert(id);
         } else {
-            self.with_host_ports.remove(&id)
-        };
+            self.with_host_ports.remove(&id);
+        }
+
+        // Even without a changed peer, a dirty subject has its host ports compiled.
         for &subject in self.subjects.keys() {
             self.dirty
                 .entry(subject)
@@ -40,17 +40,17 @@ impl PolicyModel {
                 peer: OTHER_NODES,
                 ports: Ports::ANY,
             };
+            // Every Deny rule for pods also has a row for unknown pods.
             let denies_pods = self.rows_for(key, UNKNOWN_POD).next().is_some();
             let wanted = if denies_pods {
                 self.denied_host_ports(key)
             } else {
                 BTreeMap::new()
             };
+
             let current = self.rows_for(key, OTHER_NODES).map(|(key, _)| *key);
-            for key in current
-                .filter(|key| !wanted.contains_key(key))
-                .collect::<Vec<_>>()
-            {
+            let stale: Vec<RowKey> = current.filter(|key| !wanted.contains_key(key)).collect();
+            for key in stale {
                 self.tables.set_row(key, None);
             }
             for (key, row) in wanted {
@@ -61,16 +61,18 @@ impl PolicyModel {
 
     fn denied_host_ports(&self, table: RowKey) -> BTreeMap<RowKey, Row> {
         let mut denied = BTreeMap::<RowKey, Row>::new();
-        for (&id, entry) in self
-            .with_host_ports
-            .iter()
-            .filter_map(|id| self.identities.get_key_value(id))
-        {
+        for &id in &self.with_host_ports {
+            let Some(entry) = self.identities.get(&id) else {
+                continue;
+            };
             let namespace = self
                 .namespaces
                 .get(&entry.key.namespace)
                 .map_or(ANYONE, |namespace| namespace.id);
+
             for &(proto, port, target) in &entry.key.host_ports {
+                // The verdict for the pod's own address and container port applies to its host
+                // port.
                 let rows = [ANYONE, ANY_POD, namespace, id]
                     .into_iter()
                     .flat_map(|peer| self.rows_for(table, peer));
@@ -78,19 +80,14 @@ impl PolicyModel {
                 for (_, row) in rows.filter(|(key, _)| key.ports.contains(proto, target)) {
                     row.rules().for_each(|rule| first.add(rule));
                 }
+
                 let decider = first.rules().find(|rule| rule.action != Action::Pass);
                 if let Some(rule) = decider.filter(|rule| rule.action == Action::Deny) {
-                    denied
-                        .entry(RowKey {
-                            ports: Ports {
-                                proto,
-                                port,
-                                bits: 16,
-                            },
-                            ..table
-                        })
-                        .or_default()
-                        .add(rule);
+                    let key = RowKey {
+                        ports: Ports::single(proto, port),
+                        ..table
+                    };
+                    denied.entry(key).or_default().add(rule);
                 }
             }
         }
@@ -98,17 +95,11 @@ impl PolicyModel {
     }
 
     fn rows_for(&self, table: RowKey, peer: u32) -> impl Iterator<Item = (&RowKey, &Row)> {
-        let last = Ports {
-            proto: u8::MAX,
-            port: u16::MAX,
-            bits: u8::MAX,
+        let first = RowKey { peer, ..table };
+        let last = RowKey {
+            ports: Ports::LAST,
+            ..first
         };
-        self.tables.state.rows.range(
-            RowKey { peer, ..table }..=RowKey {
-                peer,
-                ports: last,
-                ..table
-            },
-        )
+        self.tables.state.rows.range(first..=last)
     }
 }

@@ -80,6 +80,7 @@ impl PolicyModel {
             .flat_map(|status| status.pod_ips.iter().flatten())
             .map(|one| &one.ip);
         let mut texts: Vec<&String> = listed.collect();
+        // An older kubelet reports only `podIP`.
         if texts.is_empty() {
             texts.extend(status.and_then(|status| status.pod_ip.as_ref()));
         }
@@ -114,6 +115,7 @@ impl PolicyModel {
                 .get(it)
                 .is_some_and(|entry| *entry.key == identity)
         };
+        // Most updates change only the status, and keep the identity.
         let kept = before.as_ref().map(|(it, _)| *it).filter(same);
         let id = kept.unwrap_or_else(|| self.acquire_identity(identity));
         self.pods.insert(
@@ -124,19 +126,23 @@ impl PolicyModel {
                 is_remote,
             },
         );
+
         if was_local != self.local_identity(&name) {
             self.move_endpoints(&name, was_local, self.local_identity(&name));
         }
+
         let (old_id, old) = before.unzip();
         let old = old.unwrap_or_default();
         for address in old.iter().filter(|address| !addresses.contains(address)) {
             self.unclaim(*address, &name);
         }
         for address in &addresses {
+            // A new identity must be written for the old addresses too.
             if kept.is_none() || !old.contains(address) {
                 self.claim(*address, &name);
             }
         }
+        // Last, so that no address or endpoint refers to a released id.
         if let Some(old_id) = old_id.filter(|old| *old != id) {
             self.release_identity(old_id);
         }
@@ -160,6 +166,7 @@ impl PolicyModel {
             }
             return id;
         }
+
         let namespace = identity.namespace.clone();
         self.ensure_namespace(&namespace);
         let text = shorten(identity.to_string());
@@ -184,6 +191,7 @@ impl PolicyModel {
         if entry.pods > 0 {
             return;
         }
+
         self.note_host_ports(id, false);
         let Some(entry) = self.identities.remove(&id) else {
             return;
@@ -207,6 +215,7 @@ impl PolicyModel {
     }
 
     fn unclaim(&mut self, address: IpAddr, pod: &ObjectName) {
+        // A status may lack an address that this node has assigned.
         if self.attached.get(&address) == Some(pod) {
             return;
         }
@@ -266,6 +275,7 @@ impl PolicyModel {
             if let Some(from) = from {
                 self.remove_subject(from);
             }
+            // The new identity's rows must exist before the endpoint uses them.
             self.compile();
             self.refresh_peer(address);
             self.refresh_endpoint(address);
@@ -293,6 +303,7 @@ impl PolicyModel {
         if subject.attached == 0 {
             self.uncounted.append(&mut subject.policies);
             self.subjects.remove(&identity);
+            // Compiling an identity that is no subject removes its rows.
             self.dirty.insert(identity, Dirty::All);
         }
     }

@@ -29,6 +29,7 @@ impl PolicyModel {
         &mut self,
         namespaces: impl IntoIterator<Item = impl Deref<Target = Namespace>>,
     ) {
+        // An entry without an object exists for its pods, and no list has it.
         let existing = self.namespaces.iter().filter(|(_, entry)| entry.exists);
         let mut stale: BTreeSet<String> = existing.map(|(name, _)| name.clone()).collect();
         for namespace in namespaces {

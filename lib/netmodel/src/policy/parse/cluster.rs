@@ -12,6 +12,20 @@ const PRIORITY_MAX: u16 = 1_000;
 /// RFC 1035, 2.3.4, without the final dot.
 const DOMAIN_LEN_MAX: usize = 253;
 
+/// The field of a rule that is not understood. It is displayed as its path below the rule.
+#[derive(Debug, thiserror::Error)]
+enum InvalidField {
+    #[error("action")]
+    Action,
+    /// The list of peers, `from` or `to`, is empty.
+    #[error("{0}")]
+    NoPeers(&'static str),
+    #[error("{0}[{1}]")]
+    Peer(&'static str, usize),
+    #[error("protocols[{0}]")]
+    Protocol(usize),
+}
+
 /// Decodes a policy. A rule with a part that is not understood fails closed. `None` if the tier or
 /// the subject is not.
 pub(crate) fn parse_cluster(
@@ -25,8 +39,10 @@ pub(crate) fn parse_cluster(
         "Baseline" => Tier::Baseline,
         _ => return None,
     };
+
     let is_for_node = policy.is_for_nodes();
     let subjects = match is_for_node {
+        // The server sends a NodeNetworkPolicy only to the nodes that it selects.
         true => PodGroup {
             scope: Scope::Node,
             pods: Selector::default(),
@@ -36,10 +52,12 @@ pub(crate) fn parse_cluster(
             pods,
         })?,
     };
+
     let is_audit = is_audit("ClusterNetworkPolicy", &policy.metadata, name, problems);
     let mut rules = |direction: Direction, rules: &[ClusterRule]| {
         let parse = |(index, rule): (usize, &ClusterRule)| {
             parse_rule(rule, direction, is_for_node).unwrap_or_else(|field| {
+                // An unknown action may be a stricter one than Accept.
                 let closed = PolicyRule::closed(action(rule).unwrap_or(Action::Deny));
                 let cause = Cause::FailsClosed(closed.action == Action::Deny);
                 let field = format!("spec.{direction}[{index}].{field}");
@@ -49,6 +67,7 @@ pub(crate) fn parse_cluster(
         };
         rules.iter().enumerate().map(parse).collect()
     };
+
     Some(Policy {
         subjects,
         tier,
@@ -65,53 +84,59 @@ pub(crate) fn parse_cluster(
     })
 }
 
-/// The error is the field that is not understood.
 fn parse_rule(
     rule: &ClusterRule,
     direction: Direction,
     is_for_node: bool,
-) -> Result<PolicyRule, String> {
+) -> Result<PolicyRule, InvalidField> {
     let mut parsed = PolicyRule {
-        action: action(rule).ok_or("action")?,
+        action: action(rule).ok_or(InvalidField::Action)?,
         ..PolicyRule::default()
     };
+
     let field = if direction == Direction::Ingress {
         "from"
     } else {
         "to"
     };
+    // Unlike in a NetworkPolicy, an empty list does not stand for all peers.
     if rule.peers.is_empty() {
-        return Err(field.to_owned());
+        return Err(InvalidField::NoPeers(field));
     }
     for (index, peer) in rule.peers.iter().enumerate() {
         let peers = match &peer.domain_names {
+            // Domain names apply only to the egress of pods.
             _ if is_for_node => peers(peer),
             _ if direction == Direction::Ingress => pods(peer),
+            // A pod could evade a Deny by not resolving the name.
             Some(names) => names
                 .iter()
                 .map(|name| domain(name).filter(|_| parsed.action == Action::Accept))
                 .collect(),
             None => peers(peer),
         };
-        parsed
-            .peers
-            .extend(peers.ok_or_else(|| format!("{field}[{index}]"))?);
+        let peers = peers.ok_or(InvalidField::Peer(field, index))?;
+        parsed.peers.extend(peers);
     }
-    if parsed.action == Action::Deny && parsed.peers.iter().any(|peer| peer.by_identity().is_some())
-    {
+
+    // A pod that the node has not heard of yet may be one of those that are denied (ADR 333).
+    let has_pods = parsed.peers.iter().any(|peer| peer.by_identity().is_some());
+    if parsed.action == Action::Deny && has_pods {
         parsed.peers.push(Peer::UnknownPod);
     }
-    parsed
-        .blocks
-        .extend(rule.protocols.is_empty().then_some(Ports::ANY));
+
+    if rule.protocols.is_empty() {
+        parsed.blocks.push(Ports::ANY);
+    }
     for (index, protocol) in rule.protocols.iter().enumerate() {
-        match &protocol.destination_named_port {
-            Some(name) => parsed
+        if let Some(name) = &protocol.destination_named_port {
+            // The rule names no protocol: the pod's port has it.
+            parsed
                 .named
-                .extend(PROTOCOLS.map(|proto| (name.clone(), proto))),
-            None => parsed
-                .blocks
-                .extend(ports(protocol).ok_or_else(|| format!("protocols[{index}]"))?),
+                .extend(PROTOCOLS.map(|proto| (name.clone(), proto)));
+        } else {
+            let blocks = ports(protocol).ok_or(InvalidField::Protocol(index))?;
+            parsed.blocks.extend(blocks);
         }
     }
     Ok(parsed.with_named_peers(direction))
@@ -156,12 +181,8 @@ fn domain(text: &str) -> Option<Peer> {
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
-    let is_valid = text.len() <= DOMAIN_LEN_MAX
-        && text
-            .strip_prefix("*.")
-            .unwrap_or(text)
-            .split('.')
-            .all(is_label);
+    let domain = text.strip_prefix("*.").unwrap_or(text);
+    let is_valid = text.len() <= DOMAIN_LEN_MAX && domain.split('.').all(is_label);
     is_valid.then(|| Peer::Group(GroupKey::Domain(text.to_ascii_lowercase())))
 }
 
@@ -184,10 +205,11 @@ fn ports(protocol: &ProtocolMatch) -> Option<Vec<Ports>> {
         .zip(PROTOCOLS);
     let (port, proto) =
         each.find_map(|(ports, proto)| Some((&ports.as_ref()?.destination_port, proto)))?;
-    let (first, last) = port
-        .range
-        .map(|range| (range.start, range.end))
-        .or(port.number.zip(port.number))?;
+
+    let (first, last) = match port.range {
+        Some(range) => (range.start, range.end),
+        None => (port.number?, port.number?),
+    };
     let first = u16::try_from(first).ok()?;
     let last = u16::try_from(last).ok()?;
     (first <= last).then(|| Ports::range(proto, first, last))

@@ -10,7 +10,7 @@ fn enters(model: &PolicyModel, from: u8, port: u16) -> bool {
     verdict(model.state(), address(from), address(1), 6, port)
 }
 
-fn labelled() -> Value {
+fn labeled() -> Value {
     json!({
         "namespaceSelector": {},
         "podSelector": {"matchExpressions": [{"key": "app", "operator": "Exists"}]},
@@ -78,7 +78,7 @@ fn a_namespace_with_too_many_identities_loses_only_its_own_access() {
     let mut model = with_peers();
     model.upsert_policy(&allowing(
         "all",
-        vec![labelled(); 64],
+        vec![labeled(); 64],
         NAMESPACE_POLICY_ROWS_MAX / 64 / 16,
     ));
     assert!(refused(&mut model).is_empty() && enters(&model, 10, 1));
@@ -95,7 +95,7 @@ fn a_namespace_with_too_many_identities_loses_only_its_own_access() {
     assert!(enters(&model, 10, 1));
     let mut audited = allowing(
         "audited",
-        vec![labelled(); 64],
+        vec![labeled(); 64],
         NAMESPACE_POLICY_ROWS_MAX / 64 / 16 + 1,
     );
     audited.metadata.annotations = Some([(AUDIT.to_owned(), "true".to_owned())].into());
@@ -109,7 +109,7 @@ fn a_namespace_with_too_many_identities_is_denied_alone() {
     model.upsert_pod(&pod(25, "y", "25", 80));
     let ports = vec![json!({"tcp": {"destinationPort": {"number": 1}}}); 256];
     let peers =
-        vec![json!({"pods": labelled()}); CLUSTER_POLICY_NAMESPACE_ROWS_MAX as usize / 256 / 16];
+        vec![json!({"pods": labeled()}); CLUSTER_POLICY_NAMESPACE_ROWS_MAX as usize / 256 / 16];
     let rule = json!({"action": "Deny", "from": peers, "protocols": ports});
     let spec = json!({"tier": "Admin", "subject": {"namespaces": {}}, "ingress": [rule]});
     model.upsert_cluster_policy(
