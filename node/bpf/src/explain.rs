@@ -264,7 +264,7 @@ impl<'a> Explainer<'a> {
         {
             return Ok(Err(starts_elsewhere(question, address, entry, &node)));
         }
-        if self.config.overlay != 0 && self.is_tunnelled(address)? {
+        if self.config.overlay != 0 && self.is_tunneled(address)? {
             return Ok(Ok(Origin::Outside(self.config.overlay, address)));
         }
         let ifindex = route((address, 0).into(), 0, None)?.map_or(0, |route| route.ifindex);

@@ -464,7 +464,7 @@ impl Interfaces {
         request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE;
         let mut replies = self.handle.clone().request(request).map_err(into_io)?;
         match replies.next().await.map(|reply| reply.payload) {
-            // An error message without a code is the acknowledgement.
+            // An error message without a code is the acknowledgment.
             Some(NetlinkPayload::Error(error)) if error.code.is_some() => Err(error.to_io()),
             _ => Ok(()),
         }

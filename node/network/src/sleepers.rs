@@ -180,7 +180,7 @@ pub(crate) fn observe_activity(
                 Protocol::Udp => undelivered.get(&id).copied().unwrap_or_default(),
                 _ => last_used.idle(id),
             }),
-            // A connection that is still being opened holds the acknowledgement back.
+            // A connection that is still being opened holds the acknowledgment back.
             draining_since_s: (service.sleep.phase == Phase::Draining && !is_connecting)
                 .then_some(service.sleep.since_s),
         }

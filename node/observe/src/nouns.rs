@@ -61,7 +61,7 @@ pub fn get(
                 .collect::<Vec<_>>(),
         ),
         "ct-stats" => json(&connection_stats(kernel)?),
-        "neigh" => json(&neighbours(kernel)?),
+        "neigh" => json(&neighbors(kernel)?),
         "maglev" => json(&maglev(kernel)?),
         "config" => json(&config(kernel)?),
         "entries" => {
@@ -230,7 +230,7 @@ fn connection_stats(kernel: &Inspector) -> Result<v1::ConnectionStats, Error> {
     })
 }
 
-fn neighbours(kernel: &Inspector) -> Result<Vec<v1::Neighbour>, Error> {
+fn neighbors(kernel: &Inspector) -> Result<Vec<v1::Neighbour>, Error> {
     let nodes = kernel.remotes()?;
     let row = |row: NeighborRow| v1::Neighbour {
         node: nodes

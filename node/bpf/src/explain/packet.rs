@@ -367,7 +367,7 @@ impl Explainer<'_> {
     }
 
     /// Whether packets of this prefix come through the tunnel.
-    pub(super) fn is_tunnelled(&self, address: IpAddr) -> Result<bool, Error> {
+    pub(super) fn is_tunneled(&self, address: IpAddr) -> Result<bool, Error> {
         let remote: Option<Remote> = self.kernel.maps[IPCACHE].get(&PrefixKey {
             bits: 128,
             addr: address.into(),

@@ -44,7 +44,7 @@ struct State {
     /// The failsafe ports and the local pods, for a new model.
     failsafe: Failsafe,
     attached: BTreeMap<IpAddr, ObjectName>,
-    /// Cancelled when this state is replaced after a panic.
+    /// Canceled when this state is replaced after a panic.
     discarded: CancellationToken,
     problems: Vec<Problem>,
     lists: Lists,
@@ -156,7 +156,7 @@ impl PolicyTables {
         }
     }
 
-    /// Cancelled when a panic has discarded the model. The new one needs a relist.
+    /// Canceled when a panic has discarded the model. The new one needs a relist.
     pub(crate) fn discarded(&self) -> CancellationToken {
         self.state().discarded.clone()
     }

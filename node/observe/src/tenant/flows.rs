@@ -57,14 +57,14 @@ impl Streams {
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = sender.closed() => {}
-                _ = relay(&service, &scope.namespace, batches, &sender) => {}
+                _ = forward(&service, &scope.namespace, batches, &sender) => {}
             }
             drop(guard);
         });
         Ok(ReceiverStream::new(receiver).boxed())
     }
 
-    /// Adds a stream, which counts until its token is cancelled.
+    /// Adds a stream, which counts until its token is canceled.
     fn admit(&self, namespace: &str, now: Instant) -> Option<CancellationToken> {
         let mut all = self.0.lock();
         all.retain(|stream| !stream.stop.is_cancelled());
@@ -140,7 +140,7 @@ async fn history(
 }
 
 /// Returns when either side has ended.
-async fn relay(
+async fn forward(
     service: &InspectService,
     namespace: &str,
     mut batches: mpsc::Receiver<Vec<v1::FlowEvent>>,

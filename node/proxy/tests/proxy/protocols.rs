@@ -231,14 +231,14 @@ pub(crate) async fn only_trusted_proxies_name_the_client() {
                   x_real_ip: 192.0.2.9\r\nforwarded: for=192.0.2.9\r\n";
     let mut proxy = Proxy::start(json!({"trusted_proxies": trusted})).await;
     proxy.serve(&[backend.address], json!({})).await;
-    let believed = [
+    let forwarded = [
         "for: 192.0.2.1, 10.0.0.1, 127.0.0.1\n",
         "x-real-ip: 192.0.2.1\n",
         "proto: https",
         "port: 443",
     ];
     let response = proxy.get("/", claims).await;
-    assert_has(&response, &believed);
+    assert_has(&response, &forwarded);
     assert!(!response.contains("192.0.2.9"), "{response}");
     let response = Client::connect_from(2, proxy.address)
         .await
