@@ -7,7 +7,7 @@ use crate::{Ip, Mac, Sealed};
 maps! {
     mod announce;
 
-    /// Addresses for which the node answers ARP and neighbour discovery.
+    /// Addresses for which the node answers ARP and neighbor discovery.
     ANNOUNCED: Hash<AnnouncedKey, Sealed<Announced>> by Daemon {
         // One row per address and interface.
         entries: 16_384,

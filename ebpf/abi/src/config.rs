@@ -160,6 +160,7 @@ impl Config {
             &self.pod_cidrs[1]
         };
         let matches =
+            // The last word comes first, because only that differs between IPv4 addresses.
             |word: usize| addr.words()[word] & mask.words()[word] == network.words()[word];
         (mask.words()[0] != 0).then(|| matches(3) && matches(2) && matches(1) && matches(0))
     }

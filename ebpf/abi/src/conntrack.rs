@@ -278,6 +278,7 @@ impl CtStatusFlags {
     /// Whether the counter of either end has reached its maximum.
     #[inline(always)]
     pub const fn is_unanswered(self) -> bool {
+        // A counter is at its maximum if both of its bits are set.
         self.0 & self.0 >> 1 & 0b0101 != 0
     }
 }

@@ -7,7 +7,7 @@ use crate::{Plain, Sealed};
 
 /// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
 /// (ADR 166) and copies those that programs write. Their values may only grow at the end, where 0
-/// must mean the previous behaviour. A map with a new meaning needs a new name.
+/// must mean the previous behavior. A map with a new meaning needs a new name.
 pub const ABI_VERSION: u32 = 18;
 
 /// `BPF_F_NO_PREALLOC`.
@@ -137,12 +137,13 @@ impl MapSpec {
         assert!(!V::IS_SEALED || (align_of::<K>() >= 4 && align_of::<V::Value>() >= 4));
 
         let is_ring = matches!(kind, MapKind::RingBuf);
-        let is_of_services = matches!(writer, Writer::Services);
+        let is_service_map = matches!(writer, Writer::Services);
         Self {
             name,
             kind,
             writer,
             key_size: size_of::<K>() as u32,
+            // The kernel requires 0 for a ring buffer.
             value_size: if is_ring { 0 } else { size_of::<V>() as u32 },
             is_sealed: V::IS_SEALED,
             flags: match kind {
@@ -152,13 +153,14 @@ impl MapSpec {
                 _ => 0,
             },
             entries: 0,
-            grows: is_of_services,
+            grows: is_service_map,
             kept_or_else: None,
             in_explain: match writer {
                 Writer::Services | Writer::Daemon => InExplain::Shared,
+                // A test run must not change the node's state.
                 Writer::Programs => InExplain::Empty,
             },
-            is_in_events: is_of_services,
+            is_in_events: is_service_map,
             is_counted: kind.is_listable() && !kind.is_array(),
             key_name: if kind.is_array() { "index" } else { "key" },
             value_name: "value",
@@ -289,6 +291,7 @@ pub(crate) use modules_with_maps;
 
 /// Joins lists that have `N` declarations in all.
 pub(crate) const fn concat<const N: usize>(mut lists: &[&[MapSpec]]) -> [MapSpec; N] {
+    // A constant function needs some value to fill the array with.
     let mut all = [lists[0][0]; N];
     let mut len = 0;
     while let [list, rest @ ..] = lists {

@@ -112,7 +112,7 @@ pub enum Metric {
     PolicyLookup = 80,
     /// A flow event was lost because watchers read too slowly.
     FlowEventLost = 81,
-    /// An ARP request or a neighbour solicitation for an announced address was answered.
+    /// An ARP request or a neighbor solicitation for an announced address was answered.
     NeighborReply = 82,
     /// A fragment came before the first one of its datagram, and was held until that arrives.
     FragmentHeld = 83,

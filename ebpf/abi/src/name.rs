@@ -65,6 +65,7 @@ impl Name {
 
     /// The text; empty if it is not UTF-8.
     pub fn as_str(&self) -> &str {
+        // The value comes from a map, and may have any length.
         let len = (self.len as usize).min(NAME_LEN_MAX);
         core::str::from_utf8(&self.bytes[..len]).unwrap_or_default()
     }

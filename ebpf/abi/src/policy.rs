@@ -155,6 +155,7 @@ impl PolicyRule {
 
     /// A priority above 1,023 counts as that.
     pub fn new(policy: u32, tier: u8, priority: u16, index: u16, action: u8) -> Self {
+        // Both are inverted, because the lower one must win.
         let order =
             u32::from(Self::PRIORITY_MAX.saturating_sub(priority)) << 16 | u32::from(!index);
         Self {

@@ -23,7 +23,7 @@ pub struct RouteKey {
     pub ifindex: u32,
     /// The route's metric.
     pub metric: u32,
-    /// The gateway; unspecified if the destination is a neighbour.
+    /// The gateway; unspecified if the destination is a neighbor.
     pub gateway: Ip,
     /// The destination.
     pub dst: Ip,

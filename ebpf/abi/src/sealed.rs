@@ -79,6 +79,7 @@ impl<V: Copy> Sealed<V> {
 /// Combines the words, each times a constant of its position.
 #[inline(always)]
 unsafe fn checksum<K, V>(key: &K, value: &V) -> u64 {
+    // The sum starts at 1, because a seal of 0 matches anything.
     // SAFETY: by the caller.
     unsafe { add_words(add_words(1, key, 0), value, size_of::<K>() / 4) }
 }

@@ -27,7 +27,7 @@ pub struct TrafficKey {
     /// The client's address, [`Ip::of_cookie`] of a socket's network namespace, or [`Ip::NONE`] for
     /// all clients outside the cluster.
     pub client: Ip,
-    /// The address after translation; [`Ip::NONE`] for servers outside that are no backends.
+    /// The address after translation; [`Ip::NONE`] for servers outside that are not backends.
     pub server: Ip,
     /// Id of the service; 0 is none.
     pub service: u32,
@@ -63,6 +63,7 @@ impl TrafficKey {
             server: entry.to.dst,
             service: entry.service,
         };
+        // Hosts outside share one key, so that they cannot fill the map.
         if row.owners[0] == OWNER_OUTSIDE {
             key.client = Ip::NONE;
         }

@@ -14,13 +14,16 @@ const STALE_AFTER_MS: u32 = 1_500;
 pub fn attempt_slot(backend: &BackendKey, seed: u32) -> (u32, u32) {
     const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
     let [a, b, c, d] = backend.addr.words();
+
     let address = (u64::from(a ^ c) << 32 | u64::from(b ^ d))
         .wrapping_add(seed.into())
         .wrapping_mul(FACTOR);
     let rest = u64::from(backend.service) << 16 | u64::from(backend.port.to_ne());
     let hash = (address ^ address >> 32 ^ rest).wrapping_mul(FACTOR);
+
     (
         (hash >> 48) as u32 % ATTEMPTS::SPEC.entries,
+        // The tag is never 0, which marks a free row.
         (hash >> 16) as u32 | 1,
     )
 }
@@ -35,6 +38,8 @@ pub fn note_attempt(row: &mut Attempt, tag: u32, now_ms: u32) -> bool {
         .cast_signed()
         .unsigned_abs();
     let is_suspect = row.tag == tag && age_ms >= SUSPECT_AFTER_MS;
+
+    // Restarting the clock of a suspect limits how often it is reported.
     if is_suspect || row.tag == 0 || age_ms >= STALE_AFTER_MS {
         *row = Attempt {
             tag,
@@ -47,6 +52,7 @@ pub fn note_attempt(row: &mut Attempt, tag: u32, now_ms: u32) -> bool {
 /// Records a SYN-ACK.
 #[inline(always)]
 pub fn note_answer(row: &mut Attempt, tag: u32) {
+    // Another backend may own the row.
     if row.tag == tag {
         row.tag = 0;
     }

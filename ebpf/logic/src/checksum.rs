@@ -34,6 +34,7 @@ impl Sum {
 
     #[inline(always)]
     pub(crate) const fn fold(self) -> u16 {
+        // Adding the carries can produce another one.
         let sum = (self.0 & 0xffff) + (self.0 >> 16);
         let sum = (sum & 0xffff) + (sum >> 16);
         (sum + (sum >> 16)) as u16

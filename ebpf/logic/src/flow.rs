@@ -65,7 +65,8 @@ impl Flow {
         flow
     }
 
-    /// Reads a TCP or UDP header. `false` for all else, for which [`Flow::read_uncommon`] must follow.
+    /// Reads a TCP or UDP header. `false` for all else, for which [`Flow::read_uncommon`] must
+    /// follow.
     #[inline(always)]
     pub fn read<P: Packet + ?Sized>(&mut self, packet: &P, ip: &IpHeader) -> bool {
         self.tuple.src = ip.src;
@@ -76,20 +77,24 @@ impl Flow {
         self.has_data = false;
         self.seq = 0;
         self.ack = 0;
+
         if ip.part == Part::Later {
             return false;
         }
+
         if ip.proto == PROTO_TCP {
             let Some([ports, seq, ack, rest]) = packet.words(ip.l4) else {
                 return false;
             };
             let [offset, flags, ..] = rest.to_ne_bytes();
+            // The lowest bit is set, because 0 means unknown.
             [self.seq, self.ack] = [seq, ack].map(|number| (u32::from_be(number) >> 16) as u16 | 1);
             self.has_data = ip.payload_len != u16::from(offset >> 4) * 4;
             self.set_ports(ports);
             self.set_flags(flags);
             return true;
         }
+
         let ports = if ip.proto == PROTO_UDP {
             packet.words(ip.l4)
         } else {
@@ -105,6 +110,7 @@ impl Flow {
         self.set_ports(0);
         let transport = match ip.proto {
             _ if ip.part == Part::Later => Some(Transport::Fragment),
+            // `read` has failed on it, so the header is cut short.
             PROTO_TCP | PROTO_UDP => None,
             PROTO_SCTP => packet.words(ip.l4).map(|[ports, _, _, chunk]| {
                 self.set_ports(ports);
@@ -126,6 +132,7 @@ impl Flow {
     /// Whether it is any other packet of these protocols.
     #[inline(always)]
     pub const fn is_midstream(&self) -> bool {
+        // A TCP segment may have no flags at all.
         !self.opens
             && (self.tcp_flags != 0
                 || (self.tuple.proto == PROTO_TCP && matches!(self.transport, Transport::Ports)))
@@ -165,10 +172,13 @@ impl Flow {
             self.opens = matches!(kind, 8 | 128);
             return Some(Transport::Ports);
         }
+        // The errors are destination unreachable, time exceeded, parameter problem, and for IPv6
+        // packet too big.
         if ip.part != Part::Whole || !matches!((ip.v4, kind), (true, 3 | 11 | 12) | (false, 1..=4))
         {
             return Some(Transport::Portless);
         }
+
         let quoted = &mut self.quoted;
         let at = ip.l4 + ICMP_LEN;
         if ip.v4 {
@@ -181,13 +191,16 @@ impl Flow {
         if quoted.part == Part::Later || quoted.src != ip.dst {
             return Some(Transport::Portless);
         }
+
         let ports = match quoted.proto {
             PROTO_TCP | PROTO_UDP | PROTO_SCTP => u32::from_ne_bytes(packet.load(quoted.l4)?),
             _ if is_icmp(quoted) => echo_ports(ip.v4, packet.load(quoted.l4)?).unwrap_or(0),
             _ => 0,
         };
+
         self.tuple.src = quoted.dst;
         self.tuple.proto = quoted.proto;
+        // The quoted packet went the other way, so its ports are swapped.
         self.set_ports(ports.rotate_left(16));
         Some(Transport::Error)
     }
@@ -202,6 +215,7 @@ const fn is_icmp(ip: &IpHeader) -> bool {
 #[inline(always)]
 const fn echo_ports(v4: bool, [kind, _, _, _, high, low]: [u8; 6]) -> Option<u32> {
     match (v4, kind) {
+        // The identifier is the source port of a request, and the destination port of a reply.
         (true, 8) | (false, 128) => Some(u32::from_ne_bytes([high, low, 0, 0])),
         (true, 0) | (false, 129) => Some(u32::from_ne_bytes([0, 0, high, low])),
         _ => None,

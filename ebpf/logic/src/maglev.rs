@@ -18,11 +18,13 @@ pub fn flow_hash(key: &SvcKey, client: &Ip, port: Be16) -> u32 {
         (g, h),
         (ports, u32::from(key.proto)),
     ];
+
     let mut hash = FACTOR;
     for (high, low) in words {
         hash = (hash ^ (u64::from(high) << 32 | u64::from(low))).wrapping_mul(FACTOR);
         hash ^= hash >> 32;
     }
+
     // The high half of a product is mixed better.
     (hash.wrapping_mul(FACTOR) >> 32) as u32
 }
@@ -37,6 +39,7 @@ pub const fn is_hashed(frontend: &Svc, inside: bool) -> bool {
 /// The port for [`flow_hash`].
 #[inline(always)]
 pub(crate) const fn hashed_port(frontend: &Svc, port: Be16) -> Be16 {
+    // With session affinity, all flows of a client must get one backend on every node.
     if frontend.affinity_timeout_s == 0 && !frontend.flags.contains(SvcFlags::SOURCE_HASH) {
         port
     } else {
@@ -68,7 +71,7 @@ mod tests {
 
     use super::*;
 
-    /// Neighbouring clients, and ports of one client, are spread evenly.
+    /// Neighboring clients, and ports of one client, are spread evenly.
     #[test]
     fn flows_spread_evenly() {
         const SLOTS: usize = 251;

@@ -11,6 +11,9 @@ const ARP_REPLY: [u8; 10] = [0x08, 0x06, 0, 1, 0x08, 0x00, 6, 4, 0, 2];
 const ARP_LEN: usize = ETH_LEN + 28;
 const ICMP: usize = ETH_LEN + 40;
 const SOLICITATION: [u8; 2] = [135, 0];
+const ADVERTISEMENT: u8 = 136;
+/// The type of the option that holds the target's MAC address, and its length in units of 8 bytes.
+const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
 /// With the option that holds the target's MAC address.
 const ADVERTISEMENT_LEN: usize = 32;
 const SOLICITED: u8 = 0x40;
@@ -50,6 +53,7 @@ impl Solicitation {
         let Some(header) = packet.load::<10>(ETH_LEN - 2) else {
             return false;
         };
+
         if header == ARP_REQUEST {
             let (Some(source), Some(target)) =
                 (packet.load(ETH_LEN + 14), packet.load(ETH_LEN + 24))
@@ -58,8 +62,10 @@ impl Solicitation {
             };
             self.source = Ip::from_v4(Ip4(source));
             self.target = Ip::from_v4(Ip4(target));
+            // A request for the sender's own address is an announcement.
             return source != target && packet.read(ETH_LEN + 8, &mut self.source_mac);
         }
+
         matches!(
             header,
             [0x86, 0xdd, _, _, _, _, _, _, PROTO_ICMPV6, ON_LINK_HOPS]
@@ -67,6 +73,7 @@ impl Solicitation {
             && packet.read(6, &mut self.source_mac)
             && packet.read(ETH_LEN + 8, &mut self.source.0)
             && packet.read(ICMP + 8, &mut self.target.0)
+            // A mapped target would be taken for an announced IPv4 address.
             && !self.target.is_v4()
     }
 
@@ -76,17 +83,15 @@ impl Solicitation {
         let bytes = &mut reply.bytes;
         put(bytes, 0, &self.source_mac);
         put(bytes, 6, mac);
+
         if self.target.is_v4() {
             // More hosts accept a gratuitous ARP if it is a request.
-            put(
-                bytes,
-                ETH_LEN - 2,
-                if self.source == self.target {
-                    &ARP_REQUEST
-                } else {
-                    &ARP_REPLY
-                },
-            );
+            let header = if self.source == self.target {
+                &ARP_REQUEST
+            } else {
+                &ARP_REPLY
+            };
+            put(bytes, ETH_LEN - 2, header);
             put(bytes, ETH_LEN + 8, mac);
             put(bytes, ETH_LEN + 14, &self.target.v4().0);
             put(bytes, ETH_LEN + 18, &self.source_mac);
@@ -94,6 +99,7 @@ impl Solicitation {
             reply.len = ARP_LEN as u32;
             return;
         }
+
         put(
             bytes,
             ETH_LEN - 2,
@@ -112,15 +118,22 @@ impl Solicitation {
         );
         put(bytes, ETH_LEN + 8, &self.target.0);
         put(bytes, ETH_LEN + 24, &self.source.0);
-        put(bytes, ICMP, &[136, 0, 0, 0, SOLICITED | OVERRIDE, 0, 0, 0]);
+        put(
+            bytes,
+            ICMP,
+            &[ADVERTISEMENT, 0, 0, 0, SOLICITED | OVERRIDE, 0, 0, 0],
+        );
+        // A sender without an address cannot be answered directly (RFC 4861, 7.2.4).
         if self.source.is_none() {
             put(bytes, 0, &ALL_NODES_MAC);
             put(bytes, ETH_LEN + 24, &ALL_NODES.0);
             put(bytes, ICMP + 4, &[OVERRIDE]);
         }
+
         put(bytes, ICMP + 8, &self.target.0);
-        put(bytes, ICMP + 24, &[2, 1]);
+        put(bytes, ICMP + 24, &TARGET_MAC_OPTION);
         put(bytes, ICMP + 26, mac);
+
         // The two addresses of the pseudo header are right before the message.
         let rest = u32::from(u16::from(PROTO_ICMPV6).to_be())
             + u32::from((ADVERTISEMENT_LEN as u16).to_be());

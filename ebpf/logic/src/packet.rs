@@ -21,6 +21,15 @@ const FRAGMENT: u8 = 44;
 const AUTHENTICATION: u8 = 51;
 const DESTINATION_OPTIONS: u8 = 60;
 
+// The flags and the fragment offset of IPv4 (RFC 791, 3.1).
+const V4_DONT_FRAGMENT: u32 = 0x4000;
+const V4_MORE_FRAGMENTS: u32 = 0x2000;
+const V4_OFFSET: u32 = 0x1fff;
+
+// The same in the fragment header of IPv6 (RFC 8200, 4.5).
+const V6_MORE_FRAGMENTS: u16 = 0x0001;
+const V6_OFFSET: u16 = 0xfff8;
+
 /// Bytes of a packet, from its Ethernet header on.
 pub trait Packet {
     /// Reads the bytes at an offset; `false` if the packet is too short.
@@ -112,10 +121,9 @@ impl IpHeader {
     /// As for [`IpHeader::parse`].
     #[inline(always)]
     pub fn read<P: Packet + ?Sized>(&mut self, packet: &P) -> Result<bool, Malformed> {
-        match packet
-            .words(ETH_LEN - 4)
-            .map(|[word]| u32::from_be(word) as u16)
-        {
+        // The ethertype ends this word. Programs read words without a call.
+        let word = packet.words(ETH_LEN - 4);
+        match word.map(|[word]| u32::from_be(word) as u16) {
             Some(0x0800) => self.read_v4(packet, ETH_LEN).map(|()| true),
             Some(0x86dd) => self.read_v6(packet, ETH_LEN).map(|()| true),
             _ => Ok(false),
@@ -133,8 +141,10 @@ impl IpHeader {
     #[inline(always)]
     pub const fn flow_info(&self) -> u32 {
         if self.v4 {
+            // Without the ECN bits, on which routes do not depend.
             self.first_word >> 8 & 0xfc
         } else {
+            // Without the version.
             self.first_word & !0xf0
         }
     }
@@ -155,9 +165,11 @@ impl IpHeader {
         self.first_word = first;
         let first = u32::from_be(first);
         let fragment = u32::from_be(fragment);
+        // Version 4, and a header of 5 to 15 words.
         if !(0x45..=0x4f).contains(&(first >> 24)) {
             return Err(Malformed);
         }
+
         let len = (first >> 24 & 0x0f) * 4;
         self.src = Ip::from_v4(Ip4::from_ne(src));
         self.dst = Ip::from_v4(Ip4::from_ne(dst));
@@ -166,14 +178,16 @@ impl IpHeader {
         self.proto = hop_word.to_ne_bytes()[1];
         self.l4 = at + len as usize;
         self.payload_len = first.wrapping_sub(len) as u16;
-        self.dont_fragment = fragment & 0x4000 != 0;
+        self.dont_fragment = fragment & V4_DONT_FRAGMENT != 0;
+
         self.part = Part::Whole;
-        if fragment & 0x3fff != 0 {
-            self.part = if fragment & 0x1fff == 0 {
+        if fragment & (V4_MORE_FRAGMENTS | V4_OFFSET) != 0 {
+            self.part = if fragment & V4_OFFSET == 0 {
                 Part::First
             } else {
                 Part::Later
             };
+            // An IPv4 identification is unique only within its protocol.
             self.id = u32::from(self.proto) << 16 | fragment >> 16;
         }
         Ok(())
@@ -192,6 +206,7 @@ impl IpHeader {
         if u32::from_be(first) >> 28 != 6 || self.src.is_v4() || self.dst.is_v4() {
             return Err(Malformed);
         }
+
         self.v4 = false;
         self.hop_word = hop_word;
         self.proto = hop_word.to_ne_bytes()[2];
@@ -200,6 +215,7 @@ impl IpHeader {
         self.dont_fragment = true;
         self.part = Part::Whole;
         self.first_word = first;
+
         if is_extension(self.proto) {
             self.skip_extensions(packet)
         } else {
@@ -214,12 +230,14 @@ impl IpHeader {
         for _ in 0..EXTENSIONS_MAX {
             let [next, len, high, low] = packet.load(self.l4).ok_or(Malformed)?;
             if self.proto == FRAGMENT {
+                // A packet is fragmented at most once.
                 if self.part != Part::Whole {
                     return Err(Malformed);
                 }
                 let word = u16::from_be_bytes([high, low]);
-                if word & 0xfff9 != 0 {
-                    self.part = if word & 0xfff8 == 0 {
+                // With neither, it is an atomic fragment, which is a whole packet (RFC 6946).
+                if word & (V6_MORE_FRAGMENTS | V6_OFFSET) != 0 {
+                    self.part = if word & V6_OFFSET == 0 {
                         Part::First
                     } else {
                         Part::Later
@@ -227,8 +245,10 @@ impl IpHeader {
                 }
                 self.id = u32::from_be_bytes(packet.load(self.l4 + 4).ok_or(Malformed)?);
             }
+
             self.l4 += match self.proto {
                 FRAGMENT => 8,
+                // Its length is in units of 4 bytes (RFC 4302, 2.2).
                 AUTHENTICATION => (len as usize + 2) * 4,
                 _ => (len as usize + 1) * 8,
             };

@@ -116,6 +116,7 @@ pub fn evaluate<T: Policies>(
     search.row.bits = POLICY_BITS;
     search.row.key.proto = tuple.proto;
     search.is_node = tuple.zone == ZONE_NODE;
+
     for _ in 0..ATTEMPTS {
         search.version = tables.version();
         search.audit = Verdict::Pass;
@@ -125,11 +126,13 @@ pub fn evaluate<T: Policies>(
             search.is_admin_only = opened.is_some();
             verdict = tables.evaluate_direction(tuple, opened == Some(false), search);
         }
+
         // After a commit, the daemon deletes entries that the older version needs.
         if tables.version() == search.version {
             return verdict;
         }
     }
+    // No attempt saw one consistent version, so this fails closed.
     denied(&search.dst)
 }
 
@@ -154,11 +157,14 @@ pub fn evaluate_direction<T: Policies>(
     // Protocols without ports match only all-port rows. An ICMP echo id is not a port.
     search.row.key.port = port;
     search.opener = opener.ifindex;
+
     if opener.flags.contains(EndpointFlags::EGRESS_POLICY)
         && !passes(tables, search, POLICY_EGRESS, from, to)
     {
         return Verdict::Egress;
     }
+
+    // A pod's own node may always reach it, as the kubelet's probes must.
     let by_node = (!as_sent || search.is_from_stack) && tables.is_node(from);
     if target.flags.contains(EndpointFlags::INGRESS_POLICY)
         && !by_node
@@ -182,6 +188,8 @@ fn passes<T: Policies>(
     if !tables.allows(search, own, other) {
         return false;
     }
+
+    // Only the subject of a policy in audit mode has this row, so others cost one lookup.
     search.row.key.direction = direction | POLICY_AUDIT;
     search.found = PolicyRow::default();
     tables.add_row(search, PEER_ANYONE);
@@ -212,6 +220,7 @@ pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip
     search.block.key.owner = subject.namespace;
     search.found = PolicyRow::default();
     search.block.key.addr = *other;
+
     let peer = tables.peer(other, search);
     if peer.identity != 0 {
         [PEER_ANY_POD, peer.namespace, peer.identity]
@@ -225,8 +234,10 @@ pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip
         add_peer(tables, search, tables.unidentified(&search.block.key.addr));
     }
     tables.add_row(search, PEER_ANYONE);
+
     search.block.bits = BLOCK_BITS_OWNER + 128;
     add_block(tables, search, search.block.key.owner);
+    // The ingress rules of a ClusterNetworkPolicy have no networks or domain names.
     if search.is_node || search.row.key.direction & POLICY_EGRESS != 0 {
         add_block(tables, search, BLOCK_OF_CLUSTER);
         tables.find_domains(search, other);
@@ -234,12 +245,15 @@ pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip
             add_peer(tables, search, search.domains[index]);
         }
     }
+
     if search.is_admin_only && search.found.admin.action() != ACTION_DENY {
         return true;
     }
+    // A Pass has matched too, although another rule decides.
     if search.found.admin.action() == ACTION_PASS {
         tables.count_hit(search.found.admin, search.row.key.direction);
     }
+    // The default verdict belongs to no policy.
     if search.found.decider().policy != 0 {
         tables.count_hit(search.found.decider(), search.row.key.direction);
     }
@@ -254,6 +268,7 @@ fn add_block<T: Policies>(tables: &T, search: &mut Search, owner: u32) {
 
 #[inline(always)]
 fn add_peer<T: Policies>(tables: &T, search: &mut Search, id: u32) {
+    // The id 0 is that of `PEER_ANYONE`, whose row is added anyway.
     if id != 0 {
         tables.add_row(search, id);
     }

@@ -79,17 +79,21 @@ pub fn refusal<P: Packet + ?Sized>(
     if ip.part == Part::Later {
         return Ok(());
     }
-    let head = &mut reply.bytes;
-    if !(packet.read(6, &mut head[..6])
-        && packet.read(0, &mut head[6..12])
-        && packet.read(12, &mut head[12..14]))
+
+    // The Ethernet header, with its addresses swapped.
+    let frame = &mut reply.bytes;
+    if !(packet.read(6, &mut frame[..6])
+        && packet.read(0, &mut frame[6..12])
+        && packet.read(12, &mut frame[12..14]))
     {
         return Err(Malformed);
     }
+
     match ip.proto {
         PROTO_TCP if cause == Cause::PORT => reset(packet, ip, reply),
         PROTO_TCP | PROTO_UDP | PROTO_SCTP if ip.v4 => error_v4(packet, ip, cause, reply),
         PROTO_TCP | PROTO_UDP | PROTO_SCTP => error_v6(packet, ip, cause, reply),
+        // This includes ICMP, whose errors must never be answered (RFC 1122, 3.2.2).
         _ => Ok(()),
     }
 }
@@ -104,32 +108,37 @@ fn reset<P: Packet + ?Sized>(
 ) -> Result<(), Malformed> {
     let header = packet.load::<14>(ip.l4).ok_or(Malformed)?;
     let flags = header[13];
+    // Answering a RST could start an endless exchange.
     if flags & TCP_RST != 0 {
         return Ok(());
     }
+
     let mut seq = [header[8], header[9], header[10], header[11]];
     let mut ack = [0; 4];
-    let mut out = TCP_RST;
+    let mut reply_flags = TCP_RST;
+    // Without an ACK to take its sequence number from, the RST must acknowledge the segment.
     if flags & TCP_ACK == 0 {
         let len = u32::from(ip.payload_len);
         let headers = u32::from(header[12] >> 4) * 4;
-        let phantom = u32::from(flags & TCP_SYN != 0) + u32::from(flags & TCP_FIN != 0);
-        let began = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
-        ack = began
+        // SYN and FIN each take a sequence number.
+        let control_len = u32::from(flags & TCP_SYN != 0) + u32::from(flags & TCP_FIN != 0);
+        let first_seq = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
+        ack = first_seq
             .wrapping_add(len.wrapping_sub(headers))
-            .wrapping_add(phantom)
+            .wrapping_add(control_len)
             .to_be_bytes();
         seq = [0; 4];
-        out = TCP_RST | TCP_ACK;
+        reply_flags = TCP_RST | TCP_ACK;
     }
-    let ends = [header[2], header[3], header[0], header[1]];
+
+    let ports = [header[2], header[3], header[0], header[1]];
     if ip.v4 {
         header_v4(ip, PROTO_TCP, TCP_LEN, reply);
-        segment::<{ ETH_LEN + V4_LEN }>(ip, [ends, seq, ack], out, reply);
+        segment::<{ ETH_LEN + V4_LEN }>(ip, [ports, seq, ack], reply_flags, reply);
         reply.len = REPLY_MIN as u32;
     } else {
         header_v6(ip, PROTO_TCP, TCP_LEN, reply);
-        segment::<{ ETH_LEN + V6_LEN }>(ip, [ends, seq, ack], out, reply);
+        segment::<{ ETH_LEN + V6_LEN }>(ip, [ports, seq, ack], reply_flags, reply);
         reply.len = (ETH_LEN + V6_LEN + TCP_LEN) as u32;
     }
     Ok(())
@@ -166,6 +175,7 @@ fn error_v4<P: Packet + ?Sized>(
         quote::<_, { V4_QUOTE + OPTIONS_MAX }>(packet, &mut reply.bytes, ICMP + ICMP_LEN, quoted)?
             + sum::<ICMP_LEN, _>(&reply.bytes, ICMP);
     put(&mut reply.bytes, ICMP + 2, &checksum(covered));
+
     let len = ICMP_LEN + quoted;
     header_v4(ip, PROTO_ICMP, len, reply);
     reply.len = (ICMP + len) as u32;
@@ -185,6 +195,7 @@ fn error_v6<P: Packet + ?Sized>(
     if extensions > EXTENSIONS_MAX {
         return Ok(());
     }
+
     put(&mut reply.bytes, ICMP, &cause.header(false));
     let quoted = V6_QUOTE + extensions;
     let len = ICMP_LEN + quoted;

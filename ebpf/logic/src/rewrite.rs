@@ -31,11 +31,11 @@ pub trait PacketMut: Packet {
         is_udp: bool,
     ) -> Result<(), Malformed> {
         let [word] = self.words(offset - 2).ok_or(Malformed)?;
-        let new = match (
-            (word >> 16) as u16,
-            Sum::default().add(by.into()).update((word >> 16) as u16),
-        ) {
+        let old = (word >> 16) as u16;
+        let updated = Sum::default().add(by.into()).update(old);
+        let new = match (old, updated) {
             (0, _) if is_udp => 0,
+            // RFC 768: a computed zero is sent as all ones.
             (_, 0) if is_udp => u16::MAX,
             (_, new) => new,
         };
@@ -61,6 +61,7 @@ pub fn set_hops<P: PacketMut + ?Sized>(
         );
         packet.write(ETH_LEN + 8, &[ip.hop_word], false)
     } else {
+        // IPv6 has no header checksum that would make up for the change.
         ip.hop_word = old & 0x00ff_ffff | u32::from(hops) << 24;
         packet.write(ETH_LEN + 4, &[ip.hop_word], true)
     }
@@ -85,6 +86,8 @@ pub fn rewrite<P: PacketMut + ?Sized>(
 ) -> Result<(), Malformed> {
     let by = set_addresses(packet, ip, &to.src, &to.dst)?;
     packet.update_checksum(checksum_at(ip), by, true, ip.proto == PROTO_UDP)?;
+
+    // Ports are not in the pseudo header, so they are a separate update.
     if flow.tuple.ports() != to.ports() {
         let by = Sum::default()
             .replace(flow.tuple.ports(), to.ports())
@@ -115,10 +118,13 @@ pub fn rewrite_uncommon<P: PacketMut + ?Sized>(
         to.src
     };
     let by = set_addresses(packet, ip, &src, &to.dst)?;
+    // Unlike that of ICMP, the checksum of ICMPv6 covers the addresses.
     if ip.part != Part::Later && ip.proto == PROTO_ICMPV6 {
         packet.update_checksum(ip.l4 + 2, by, true, false)?;
     }
+
     match ip.proto {
+        // A later fragment has no transport header.
         _ if ip.part == Part::Later => {}
         _ if flow.transport == Transport::Error => rewrite_quote(packet, ip, flow, to)?,
         _ if flow.tuple.ports() == to.ports() => {}
@@ -164,6 +170,7 @@ fn difference(v4: bool, old: [&Ip; 2], new: [&Ip; 2]) -> Sum {
         let [c, d] = new.map(|ip| ip.v4().to_ne());
         return Sum::default().replace(a, c).replace(b, d);
     }
+
     let removed = !Sum::default()
         .add_address(old[0])
         .add_address(old[1])
@@ -215,6 +222,7 @@ fn rewrite_quote<P: PacketMut + ?Sized>(
     );
     let at = ip.l4 + ICMP_LEN + 8;
     if ip.v4 {
+        // The quoted header's own checksum makes up for its addresses, so that of ICMP stays.
         let word = u32::from_ne_bytes(packet.load(at).ok_or(Malformed)?);
         packet.write(
             at,
@@ -249,10 +257,12 @@ fn set_icmp_ports<P: PacketMut + ?Sized>(
     let at = if is_echo { l4 + 4 } else { l4 };
     let old = u32::from_ne_bytes(packet.load(at).ok_or(Malformed)?);
     let new = if is_echo {
+        // One of the two ports is the identifier, and the other is 0.
         old & !0xffff | to.src_port.to_ne() | to.dst_port.to_ne()
     } else {
         to.ports().rotate_left(16)
     };
+
     packet.update_checksum(
         ip.l4 + 2,
         Sum::default().replace(old, new).fold(),

@@ -19,6 +19,8 @@ pub(crate) fn update_crc32c(
     let mut difference = u32::from_le_bytes(old) ^ u32::from_le_bytes(new);
     let mut shift = ONE_BYTE;
     let mut rest = len;
+
+    // Square and multiply. The verifier needs a constant bound on the loop.
     for _ in 0..u16::BITS {
         if rest == 0 {
             break;
@@ -37,6 +39,7 @@ pub(crate) fn update_crc32c(
 pub fn crc32c_multiply(mut a: u32, mut b: u32) -> u32 {
     let mut product = 0;
     for _ in 0..u32::BITS {
+        // Multiplying by a bit avoids a branch, which the verifier would follow.
         product ^= b.wrapping_mul(a >> 31);
         a <<= 1;
         b = b >> 1 ^ POLYNOMIAL.wrapping_mul(b & 1);

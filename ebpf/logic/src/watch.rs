@@ -8,10 +8,12 @@ pub fn is_wanted(watch: &FlowWatch, event: &FlowEvent) -> bool {
     if !watch.verdicts.get().intersects(event.verdict) {
         return false;
     }
+
     let port = watch.port.to_ne();
     if port != 0 && port != event.dst_port.to_ne() && port != event.service_port.to_ne() {
         return false;
     }
+
     // A packet that was translated before it is dropped has no service. The reader tells by its
     // destination.
     let may_be_of_any = event.service == 0
@@ -22,10 +24,12 @@ pub fn is_wanted(watch: &FlowWatch, event: &FlowEvent) -> bool {
     if watch.services[0] != 0 && !may_be_of_any && !has_service(watch, event.service) {
         return false;
     }
+
     let [first, second] = &watch.addrs;
     if first.is_none() && second.is_none() {
         return true;
     }
+    // A socket may have no source address yet. Its network namespace identifies it then.
     let is_at = |addr| !event.src.is_none() && event.src == addr || event.dst == addr;
     is_at(*first)
         || (!second.is_none() && is_at(*second))
@@ -48,6 +52,8 @@ pub const fn latency_bucket(latency_us: u32) -> usize {
     if latency_us < 2 {
         return 0;
     }
+
+    // Each power of two has two buckets, which the second highest bit tells apart.
     let octave = latency_us.ilog2();
     let upper_half = (latency_us >> (octave - 1)) & 1;
     let bucket = (2 * octave - 1 + upper_half) as usize;

@@ -22,7 +22,7 @@ use crate::table::address::{
 };
 use crate::table::conntrack::{find_connection, generation, may_be_tracked, now};
 
-/// Whether a packet's source address can be believed.
+/// Whether a packet's source address can be trusted.
 #[repr(u32)]
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum SourceTrust {
