@@ -105,7 +105,7 @@ groups:
           summary: "Node {{ $labels.node }} takes {{ $value | humanizeDuration }} to program new endpoints."
       - alert: MapAlmostFull
         # LRU maps only evict, so they are full on every node that has run for long enough.
-        expr: skep_bpf_map_pressure{job="node", map!~"AFFINITY|FRAGMENTS|RECENT|UDP_ORIGIN"} > 0.9
+        expr: skep_bpf_map_pressure{job="node", map!~"AFFINITY|FRAGMENTS|RECENT|SESSIONS|UDP_ORIGIN"} > 0.9
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -20,7 +20,7 @@ maps! {
 pub struct AffinityKey {
     /// The client's IP address or, inside the cluster, its netns cookie ([`Ip::of_cookie`]).
     pub client: Ip,
-    /// Id of the service.
+    /// The frontend's [`crate::Svc::affinity_id`].
     pub service: u32,
 }
 

@@ -54,6 +54,9 @@ maps! {
 pub const ZONE_NODE: u8 = 1;
 /// [`Tuple::zone`] of connections that are translated at the veth of another CNI's pod.
 pub const ZONE_FOREIGN: u8 = 2;
+/// The first [`Tuple::zone`] of UDP connections whose flow has moved on, and that only translate
+/// late replies (ADR 377). All higher zones are the same, because a flow may move many times.
+pub const ZONE_RETIRED: u8 = 0x80;
 
 /// Key of `CT_INDEX`: the addresses and ports of a packet. The identifier of an ICMP echo is the
 /// port of the end that sent the request; other missing ports are 0.
@@ -70,7 +73,7 @@ pub struct Tuple {
     pub dst_port: Be16,
     /// IANA protocol number.
     pub proto: u8,
-    /// 0, [`ZONE_NODE`] or [`ZONE_FOREIGN`].
+    /// 0, [`ZONE_NODE`], [`ZONE_FOREIGN`] or at least [`ZONE_RETIRED`].
     pub zone: u8,
     /// Zero.
     pub pad: u16,

@@ -32,6 +32,7 @@ mod port_range;
 mod route;
 mod sealed;
 mod service;
+mod session;
 mod sleep;
 mod stats;
 mod traffic;
@@ -65,6 +66,7 @@ map::modules_with_maps! {
     route,
     sealed,
     service,
+    session,
     sleep,
     stats,
     traffic,

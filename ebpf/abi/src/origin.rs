@@ -31,6 +31,8 @@ flags! {
         const COUNTED = 1 << 0;
         /// The connection's service has [`crate::SvcFlags::SLEEPS`].
         const SLEEPS = 1 << 1;
+        /// The connection counts in `SESSIONS` while it is established.
+        const SESSION = 1 << 2;
     }
 }
 

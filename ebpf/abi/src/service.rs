@@ -88,9 +88,13 @@ flags! {
         const DRAINING = 1 << 14;
         /// With [`SvcFlags::SLEEPS`]: new connections wait for an active backend.
         const ASLEEP = 1 << 15;
-        /// The service has a port range, so its connections may have any port of a backend. Only
-        /// the daemon reads it.
+        /// The service has a port range, so its connections may have any port of a backend.
         const PORT_RANGE = 1 << 16;
+        /// A client has one backend for all ports of the Service, and keeps it while it has an open
+        /// connection (ADR 376).
+        const SERVICE_AFFINITY = 1 << 20;
+        /// UDP flows leave a backend as soon as it takes no new ones (ADR 377).
+        const MOVES_FLOWS = 1 << 21;
     }
 }
 
@@ -100,8 +104,7 @@ flags! {
     pub struct BackendFlags: u8 {
         /// The backend is terminating and still serves. It comes after the active ones.
         const TERMINATING = 1 << 0;
-        /// The backend is ejected, because it refuses connections. Programs treat an ejected
-        /// backend like a terminating one, and read none of these flags.
+        /// The backend is ejected, because it refuses connections.
         const REFUSED = 1 << 1;
         /// The backend is ejected, because it does not answer.
         const UNANSWERED = 1 << 2;
@@ -114,6 +117,11 @@ flags! {
 
 impl BackendFlags {
     const TIER_SHIFT: u32 = 5;
+
+    /// All reasons for an ejection.
+    pub const EJECTED: Self = Self::REFUSED
+        .union(Self::UNANSWERED)
+        .union(Self::UNREACHABLE);
 
     /// Whether the backend gets new connections.
     pub const fn is_active(self) -> bool {
@@ -191,6 +199,9 @@ pub struct Svc {
     pub maglev: u32,
     /// Slots of the table; 0 if the frontend uses no hash, and all weights are equal.
     pub slots: u32,
+    /// The service in the keys of `AFFINITY`: its own id or, with [`SvcFlags::SERVICE_AFFINITY`],
+    /// one that all ports of the Service share.
+    pub affinity_id: u32,
 }
 
 /// A row of `MAGLEV`. Each slot is an index into the service's active backends.
@@ -266,7 +277,7 @@ impl TrieKey for SourcePrefix {
 
 layout! {
     SvcKey = 20,
-    Svc = 32,
+    Svc = 36,
     MaglevRow = 8,
     Backend = 32,
     Source = 20,

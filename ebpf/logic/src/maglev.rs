@@ -40,7 +40,8 @@ pub const fn is_hashed(frontend: &Svc, inside: bool) -> bool {
 #[inline(always)]
 pub(crate) const fn hashed_port(frontend: &Svc, port: Be16) -> Be16 {
     // With session affinity, all flows of a client must get one backend on every node.
-    if frontend.affinity_timeout_s == 0 && !frontend.flags.contains(SvcFlags::SOURCE_HASH) {
+    let by_client = SvcFlags::SOURCE_HASH.union(SvcFlags::SERVICE_AFFINITY);
+    if frontend.affinity_timeout_s == 0 && !frontend.flags.intersects(by_client) {
         port
     } else {
         Be16::new(0)

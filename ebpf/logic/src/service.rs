@@ -7,12 +7,13 @@
 //! 1. [`lookup`] finds the frontend that this client sees, and checks that the client may use it.
 //! 2. [`Caller::screen`] may leave the flow to someone else.
 //! 3. A Service that scales to zero may make the flow wait.
-//! 4. [`choose`] keeps the flow's backend, or follows session affinity, or runs the algorithm.
+//! 4. [`choose`] keeps the flow's backend, or follows the client's affinity, or runs the algorithm.
 
 mod backend;
 #[cfg(test)]
 mod fake;
 mod frontend;
+mod session;
 mod sleep;
 mod socket;
 #[cfg(test)]
@@ -22,10 +23,13 @@ mod tests;
 use skep_abi::{Be16, Ip, Svc, SvcKey, Tuple};
 
 pub use self::backend::{
-    BackendTables, choose, is_deterministic, is_in_place, is_same, keep, less_loaded, place,
-    recall_affinity, select, store_affinity, usable,
+    BackendTables, Recalled, choose, follow_affinity, is_deterministic, is_in_place, is_same,
+    is_sticky, keep, less_loaded, place, recall_affinity, select, store_affinity, usable,
 };
 pub use self::frontend::{FrontendTables, Trie, find, is_any_node, is_service_address, lookup};
+pub use self::session::{
+    Liveness, decide_first_datagram, has_sessions, is_session_open, join_session, liveness,
+};
 pub use self::socket::{Action, Call, Deferral, Socket, decide_call, deferral};
 
 /// The kind of client, which selects the traffic policy and the addresses that serve node ports.

@@ -7,4 +7,5 @@ pub mod datagram;
 pub mod inherited;
 pub mod policy;
 pub mod service;
+pub mod session;
 pub mod traffic;

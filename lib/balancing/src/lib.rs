@@ -13,7 +13,7 @@ mod tiers;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Service, ServicePort};
 use serde::Serialize;
 
 pub use self::port_range::{
@@ -23,8 +23,12 @@ pub use self::tiers::{BACKUP, PREFER, Prefer, parse_backup};
 
 /// Annotation of a Service: the name of an [`Algorithm`].
 pub const ALGORITHM: &str = "service.skep.io/lb-algorithm";
+/// Annotation of a Service: `port` or `service`.
+const AFFINITY_SCOPE: &str = "service.skep.io/affinity-scope";
+/// Annotation of a Service: `keep` or `move`.
+const UDP_FLOWS: &str = "service.skep.io/udp-flows";
 /// Annotation of a Service: `snat` or `dsr`.
-const FORWARDING_MODE: &str = "service.skep.io/forwarding-mode";
+pub const FORWARDING_MODE: &str = "service.skep.io/forwarding-mode";
 /// Annotation of a Service: `keep` or `reset`.
 const REMOVED_BACKENDS: &str = "service.skep.io/removed-backends";
 /// Annotation of a Service: `enabled` or `disabled`.
@@ -43,7 +47,8 @@ pub const WEIGHTS: &str = "service.skep.io/weights";
 /// The prefix of all these annotations.
 pub const PREFIX: &str = "service.skep.io/";
 /// All annotations that have an effect on a Service.
-pub const SERVICE_ANNOTATIONS: [&str; 13] = [
+pub const SERVICE_ANNOTATIONS: [&str; 15] = [
+    AFFINITY_SCOPE,
     BACKUP,
     FORWARDING_MODE,
     sleep::IDLE,
@@ -56,6 +61,7 @@ pub const SERVICE_ANNOTATIONS: [&str; 13] = [
     REMOVED_BACKENDS,
     sleep::TARGET,
     SLOW_START,
+    UDP_FLOWS,
     sleep::WAKE_TIMEOUT,
 ];
 
@@ -72,6 +78,7 @@ pub const SUMMARY_ANNOTATIONS: [(&str, &str); 5] = [
 pub const WEIGHT_DEFAULT: u16 = 100;
 const WEIGHT_MAX: u16 = 1_000;
 const SLOW_START_MAX_S: u32 = 3_600;
+const DNS_PORT: i32 = 53;
 
 /// How the backend of a new connection is chosen. All algorithms follow the backends' weights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -128,6 +135,12 @@ pub struct Options {
     pub port_range: Option<PortRange>,
     /// Whether the range applies only at the cluster IP, because of a conflict.
     pub is_range_internal: bool,
+    /// Whether a client has one backend for all ports of the Service. [`Options::parse`] leaves it
+    /// out, because its default depends on the ranges.
+    pub has_service_affinity: bool,
+    /// Whether the port's UDP flows leave a backend that takes no new ones. [`Options::parse`]
+    /// leaves it out.
+    pub moves_flows: bool,
     /// Whether TCP connections are reset when their backend is removed.
     pub reset: bool,
     /// Whether backends that do not accept connections stay in use.
@@ -149,6 +162,9 @@ pub struct ServiceOptions<'a> {
     pub invalid: Vec<Invalid>,
     shared: Options,
     ranges: Vec<RangedPort<'a>>,
+    ports: &'a [ServicePort],
+    /// `None` leaves it to each port's default.
+    moves_flows: Option<bool>,
 }
 
 /// An annotation that was ignored.
@@ -181,18 +197,37 @@ impl<'a> ServiceOptions<'a> {
         let ranges = port_ranges(service)
             .map_err(|error| invalid.push(error))
             .unwrap_or_default();
+
+        let mut is_second = |annotation, names: [&str; 2]| {
+            Some(choice(annotations?, annotation, &names, &mut invalid)? == 1)
+        };
+        // The ports of a range are negotiated over another connection to the same backend.
+        shared.has_service_affinity =
+            is_second(AFFINITY_SCOPE, ["port", "service"]).unwrap_or(!ranges.is_empty());
+        let moves_flows = is_second(UDP_FLOWS, ["keep", "move"]);
+
+        let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_deref());
         Self {
             invalid,
             shared,
             ranges,
+            ports: ports.unwrap_or_default(),
+            moves_flows,
         }
     }
 
     /// The settings of the port with this index in `spec.ports`.
     pub fn for_port(&self, index: usize) -> Options {
         let ranged = self.ranges.iter().find(|ranged| ranged.index == index);
+        let moves_flows = self.ports.get(index).is_some_and(|port| {
+            let default = port.port == DNS_PORT && !self.shared.has_service_affinity;
+            port.protocol.as_deref() == Some("UDP") && self.moves_flows.unwrap_or(default)
+        });
         Options {
             port_range: ranged.map(|ranged| ranged.range),
+            // A flow that moves would take the client's connections with it.
+            has_service_affinity: self.shared.has_service_affinity && !moves_flows,
+            moves_flows,
             ..self.shared
         }
     }
@@ -228,20 +263,7 @@ impl Options {
         let mut invalid = Vec::new();
         // The first name is the default.
         let mut index = |annotation: &'static str, names: &[&str]| {
-            let Some(value) = annotations.get(annotation) else {
-                return 0;
-            };
-            names
-                .iter()
-                .position(|name| name == value)
-                .unwrap_or_else(|| {
-                    invalid.push(Invalid::new(
-                        annotation,
-                        value,
-                        format!("must be one of {}", names.join(", ")),
-                    ));
-                    0
-                })
+            choice(annotations, annotation, names, &mut invalid).unwrap_or(0)
         };
         let mut algorithm = Algorithm::ALL
             .get(index(ALGORITHM, &Algorithm::ALL.map(Algorithm::name)))
@@ -283,6 +305,22 @@ impl Options {
             invalid,
         )
     }
+}
+
+/// The index of an annotation's value in `names`. `None` if it is absent or invalid.
+fn choice(
+    annotations: &BTreeMap<String, String>,
+    annotation: &'static str,
+    names: &[&str],
+    invalid: &mut Vec<Invalid>,
+) -> Option<usize> {
+    let value = annotations.get(annotation)?;
+    let index = names.iter().position(|name| name == value);
+    if index.is_none() {
+        let detail = format!("must be one of {}", names.join(", "));
+        invalid.push(Invalid::new(annotation, value, detail));
+    }
+    index
 }
 
 fn parse_slow_start(value: &str, algorithm: Algorithm) -> Result<u32, Invalid> {
@@ -405,6 +443,56 @@ mod tests {
                 .slow_start_s,
             30
         );
+    }
+
+    #[test]
+    fn ranges_and_dns_decide_the_defaults_of_affinity_and_udp_flows() {
+        let port = |port, protocol: &str| ServicePort {
+            port,
+            protocol: Some(protocol.to_owned()),
+            ..ServicePort::default()
+        };
+        let mut service = Service::default();
+        let ports = vec![port(53, "TCP"), port(53, "UDP"), port(443, "UDP")];
+        service.spec.get_or_insert_default().ports = Some(ports);
+
+        let range = (PORT_RANGES, "443=5000-5999");
+        for (annotations, expected, invalid) in [
+            (vec![], ["", "moves", ""], None),
+            (vec![(UDP_FLOWS, "keep")], ["", "", ""], None),
+            (vec![(UDP_FLOWS, "move")], ["", "moves", "moves"], None),
+            (vec![(UDP_FLOWS, "yes")], ["", "moves", ""], Some(UDP_FLOWS)),
+            (vec![range], ["shares"; 3], None),
+            (vec![(AFFINITY_SCOPE, "service")], ["shares"; 3], None),
+            (
+                vec![range, (AFFINITY_SCOPE, "port")],
+                ["", "moves", ""],
+                None,
+            ),
+            (
+                vec![range, (AFFINITY_SCOPE, "pod")],
+                ["shares"; 3],
+                Some(AFFINITY_SCOPE),
+            ),
+            (
+                vec![range, (UDP_FLOWS, "move")],
+                ["shares", "moves", "moves"],
+                None,
+            ),
+        ] {
+            let owned = annotations
+                .iter()
+                .map(|&(key, value)| (key.into(), value.into()));
+            service.metadata.annotations = Some(owned.collect());
+            let options = ServiceOptions::of(&service);
+            let found = [0, 1, 2].map(|index| {
+                let port = options.for_port(index);
+                "shares".repeat(port.has_service_affinity.into())
+                    + &"moves".repeat(port.moves_flows.into())
+            });
+            assert_eq!(found, expected, "{annotations:?}");
+            assert_eq!(validate(&service).first().map(|it| it.annotation), invalid);
+        }
     }
 
     #[test]

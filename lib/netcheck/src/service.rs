@@ -60,6 +60,7 @@ pub(crate) fn check_all<'a>(index: &mut Index<'a>) -> Exposed<'a> {
                 ),
             };
             problems.extend(port_ranges::invalid(service));
+            problems.extend(port_ranges::hides_clients(service));
             problems.extend(backup::check(index, service));
             problems.extend(load_balancer(index, service));
             problems.extend(conflict(index, service, &mut claims));

@@ -58,7 +58,8 @@ pub(crate) async fn run(
         }
         let udp_changed = datapath.take_udp_changed();
         let backends = datapath.take_removed_backends();
-        if !udp_changed && backends.is_empty() {
+        let draining = datapath.take_draining_backends();
+        if !udp_changed && backends.is_empty() && draining.is_empty() {
             continue;
         }
 
@@ -67,7 +68,7 @@ pub(crate) async fn run(
         // Runs on a new thread that then ends, because it does not return to the node's network
         // namespace.
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        let work = move || drop(sender.send(sweep(&datapath, pods, &backends)));
+        let work = move || drop(sender.send(sweep(&datapath, pods, &backends, &draining)));
         if let Err(error) = std::thread::Builder::new()
             .name("stale-sockets".to_owned())
             .spawn(work)
@@ -92,10 +93,16 @@ pub(crate) async fn run(
 
 /// Handles the flows first, then the sockets in the thread's own network namespace and in those of
 /// the pods. Skips namespaces that no longer exist.
-fn sweep(datapath: &Datapath, pods: Vec<PathBuf>, removed: &HashSet<RemovedBackend>) -> Result<()> {
+fn sweep(
+    datapath: &Datapath,
+    pods: Vec<PathBuf>,
+    removed: &HashSet<RemovedBackend>,
+    draining: &HashSet<RemovedBackend>,
+) -> Result<()> {
+    let left_by_udp = removed | draining;
     let kernel = datapath.inspect();
     let mut reset = kernel.end_stale_flows(removed)? + kernel.destroy_stale_sockets(removed)?;
-    let mut stale = kernel.stale_udp_sockets(removed)?;
+    let mut stale = kernel.stale_udp_sockets(&left_by_udp)?;
     for path in pods {
         // The pod has ended since it was listed.
         let Ok(file) = File::open(&path) else {
@@ -108,7 +115,7 @@ fn sweep(datapath: &Datapath, pods: Vec<PathBuf>, removed: &HashSet<RemovedBacke
             Err(error) => return Err(error).with_context(|| format!("enter {}", path.display())),
         }
         reset += kernel.destroy_stale_sockets(removed)?;
-        stale.extend(kernel.stale_udp_sockets(removed)?);
+        stale.extend(kernel.stale_udp_sockets(&left_by_udp)?);
     }
 
     if reset > 0 {

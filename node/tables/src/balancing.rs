@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use skep_abi::{Backend, BackendFlags, MaglevRow, Svc, SvcFlags};
 use skep_netmodel::sleep::Phase;
 use skep_netmodel::{
-    Algorithm, BackendState, BackendTier, Ejection, maglev_table, round_robin_size,
+    Algorithm, BackendState, BackendTier, Ejection, Options, maglev_table, round_robin_size,
     weighted_round_robin,
 };
 
@@ -31,6 +31,37 @@ const STATES: [(BackendState, BackendFlags); 5] = [
         BackendFlags::UNREACHABLE,
     ),
 ];
+
+/// How the slots of a table are assigned to backends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum TableKind {
+    /// The schedule of weighted round robin.
+    #[default]
+    RoundRobin,
+    /// A Maglev table.
+    Maglev,
+    /// A Maglev table of the backends' addresses, which is the same for all ports of a Service.
+    MaglevByAddress,
+}
+
+impl TableKind {
+    pub(crate) const fn of_options(options: &Options) -> Self {
+        Self::new(options.algorithm, options.has_service_affinity)
+    }
+
+    pub(crate) fn of_frontend(frontend: &Svc) -> Self {
+        let has_service_affinity = frontend.flags.contains(SvcFlags::SERVICE_AFFINITY);
+        Self::new(decode_algorithm(frontend), has_service_affinity)
+    }
+
+    const fn new(algorithm: Algorithm, has_service_affinity: bool) -> Self {
+        match (algorithm.is_hashed(), has_service_affinity) {
+            (false, _) => Self::RoundRobin,
+            (true, false) => Self::Maglev,
+            (true, true) => Self::MaglevByAddress,
+        }
+    }
+}
 
 pub(crate) fn algorithm_flag(algorithm: Algorithm) -> SvcFlags {
     ALGORITHMS
@@ -94,16 +125,19 @@ pub fn decode_row(row: &Backend) -> skep_netmodel::Backend {
     }
 }
 
-/// The table for the active backends of a list: a Maglev table if `is_hashed`, and otherwise
-/// the schedule of weighted round robin.
-pub(crate) fn table_of(rows: &[Backend], slots: u32, is_hashed: bool) -> Vec<MaglevRow> {
+/// The table for the active backends of a list.
+pub(crate) fn table_of(rows: &[Backend], slots: u32, kind: TableKind) -> Vec<MaglevRow> {
     let active = rows.iter().filter(|row| row.flags.is_active());
-    let (backends, weights): (Vec<SocketAddr>, Vec<u16>) = active
+    let (mut backends, weights): (Vec<SocketAddr>, Vec<u16>) = active
         .map(|row| (decode_row(row).end(), row.weight))
         .unzip();
-    let table = match is_hashed {
-        true => maglev_table(&backends, &weights, slots),
-        false => weighted_round_robin(&weights)
+    if kind == TableKind::MaglevByAddress {
+        backends.iter_mut().for_each(|backend| backend.set_port(0));
+    }
+
+    let table = match kind {
+        TableKind::Maglev | TableKind::MaglevByAddress => maglev_table(&backends, &weights, slots),
+        TableKind::RoundRobin => weighted_round_robin(&weights)
             .take(slots as usize)
             .collect(),
     };

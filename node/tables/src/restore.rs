@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_abi::{Backend, BackendFlags, MaglevRow, Svc, SvcFlags, SvcKey};
 use skep_netmodel::IdSequence;
 
-use crate::balancing::{decode_algorithm, has_shares, table_of};
+use crate::balancing::{TableKind, has_shares, table_of};
 use crate::raw::MapDump;
 use crate::service_map::restore_service_maps;
 use crate::tables::ServiceEntry;
@@ -45,10 +45,7 @@ impl Dump {
 
     /// The number of a service's ejected backends.
     pub fn ejected(&self, frontend: &Svc) -> u32 {
-        self.inactive(
-            frontend,
-            BackendFlags::REFUSED | BackendFlags::UNANSWERED | BackendFlags::UNREACHABLE,
-        )
+        self.inactive(frontend, BackendFlags::EJECTED)
     }
 
     /// The number of a service's backends that are in one of these states.
@@ -69,12 +66,12 @@ impl Dump {
     /// Whether the Maglev table of a service fits its backends.
     pub fn is_table_valid(&self, frontend: &Svc) -> bool {
         let table = self.table(frontend);
-        let is_hashed = decode_algorithm(frontend).is_hashed();
+        let kind = TableKind::of_frontend(frontend);
         let list = self.list(frontend);
         let slots = frontend.slots;
         slots == 0
-            || (!is_hashed && has_shares(list, table, slots))
-            || (!table.is_empty() && table == table_of(list, slots, is_hashed))
+            || (kind == TableKind::RoundRobin && has_shares(list, table, slots))
+            || (!table.is_empty() && table == table_of(list, slots, kind))
     }
 }
 
@@ -185,7 +182,7 @@ impl Tables {
             range,
             maglev,
             slots: frontend.slots,
-            is_hashed: decode_algorithm(frontend).is_hashed(),
+            kind: TableKind::of_frontend(frontend),
             older: ranges,
             rows,
             frontends,

@@ -123,6 +123,12 @@ impl Show for Svc {
         if self.affinity_timeout_s > 0 {
             text += &format!(", affinity {} s", self.affinity_timeout_s);
         }
+        if self.flags.contains(SvcFlags::SERVICE_AFFINITY) {
+            text += &format!(", shares the affinity of service {}", self.affinity_id);
+        }
+        if self.flags.contains(SvcFlags::MOVES_FLOWS) {
+            text += ", moves UDP flows";
+        }
         if decode_algorithm(self) != Algorithm::Random {
             text += &format!(", {}", decode_algorithm(self).name());
         }

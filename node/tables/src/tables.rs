@@ -1,5 +1,6 @@
 //! The state of the service tables, and plans that change it.
 
+mod affinity;
 mod copies;
 mod edit;
 mod slots;
@@ -14,7 +15,7 @@ use skep_abi::{
 use skep_netmodel::{Change, FrontendAddress, IdSequence, Protocol, Scope, ServiceSpec};
 
 use crate::addresses::{Addresses, wildcard};
-use crate::balancing::{algorithm_flag, backend_flags, phase_flags, table_of};
+use crate::balancing::{TableKind, algorithm_flag, backend_flags, phase_flags, table_of};
 use crate::service_ids::ServiceIds;
 use crate::service_map::{AnyEntries, SERVICE_MAPS, restore_service_maps};
 use crate::{Full, Plan, Range, Ranges};
@@ -54,10 +55,10 @@ pub struct Tables {
 pub(crate) struct ServiceEntry {
     pub(crate) id: u32,
     pub(crate) range: Range,
-    /// Range of its table, its number of slots, and whether it is a Maglev table.
+    /// Range of its table, its number of slots, and its kind.
     pub(crate) maglev: Range,
     pub(crate) slots: u32,
-    pub(crate) is_hashed: bool,
+    pub(crate) kind: TableKind,
     /// Ranges of backends and Maglev tables from a plan that was only partly applied. Only a
     /// restore finds these.
     pub(crate) older: Vec<(Range, Range)>,
@@ -255,12 +256,11 @@ impl Tables {
             let id = current.map_or_else(|| self.ids.allocate(), |it| it.id);
             let rows = encode_rows(spec, id);
             let slots = spec.slots().max().unwrap_or(0);
-            let is_hashed = spec.options.algorithm.is_hashed();
+            let kind = TableKind::of_options(&spec.options);
 
             // An unchanged list keeps its ranges, so that only the frontends are written.
             let unchanged = current.filter(|entry| {
-                let is_same_table =
-                    entry.slots == slots && (slots == 0 || entry.is_hashed == is_hashed);
+                let is_same_table = entry.slots == slots && (slots == 0 || entry.kind == kind);
                 entry.rows == rows && is_same_table
             });
             let (range, maglev) = match unchanged {
@@ -359,14 +359,15 @@ impl Tables {
 
     /// Plans one new or changed service. The keys that it gives up are added to `orphans`.
     fn set(&mut self, want: Allocated<'_>, plan: &mut Plan, orphans: &mut Vec<(SvcKey, u32)>) {
+        let affinity_id = self.affinity_id(want.spec, &want.name).unwrap_or(want.id);
         let former = self.services.remove(&want.name);
         let id = want.id;
         if former.is_none() {
             plan.names.push((id, want.name.clone()));
         }
 
-        let is_hashed = want.spec.options.algorithm.is_hashed();
-        let frontends = want.frontends();
+        let kind = TableKind::of_options(&want.spec.options);
+        let frontends = want.frontends(affinity_id);
         for (key, frontend) in &frontends {
             let is_unchanged =
                 former.as_ref().and_then(|former| former.frontend(key)) == Some(frontend);
@@ -385,10 +386,8 @@ impl Tables {
             plan.rows.push((want.range.base, Arc::clone(&want.rows)));
         }
         if want.is_new && want.slots > 0 {
-            plan.tables.push((
-                want.maglev.base,
-                table_of(&want.rows, want.slots, is_hashed),
-            ));
+            plan.tables
+                .push((want.maglev.base, table_of(&want.rows, want.slots, kind)));
         }
 
         let mut older = Vec::new();
@@ -410,11 +409,13 @@ impl Tables {
             range: want.range,
             maglev: want.maglev,
             slots: want.slots,
-            is_hashed,
+            kind,
             older,
             rows: want.rows,
             frontends: frontends.into_iter().collect(),
         };
+        plan.draining_backends
+            .extend(entry.draining(want.spec, &entry.rows));
         self.services.insert(want.name, entry);
     }
 
@@ -459,11 +460,21 @@ impl ServiceEntry {
             .ok()?;
         Some(&self.frontends[at].1)
     }
+
+    /// The rows of its list for [`Plan::draining_backends`].
+    fn draining(&self, spec: &ServiceSpec, rows: &[Backend]) -> Vec<Backend> {
+        let active = rows.partition_point(|row| row.flags.is_active());
+        // Without an active backend, the others take new flows too.
+        if !spec.options.moves_flows || active == 0 {
+            return Vec::new();
+        }
+        Vec::from_iter(rows[active..].iter().map(|row| self.as_removed(row)))
+    }
 }
 
 impl Allocated<'_> {
     /// The service's entries in `SVC`.
-    fn frontends(&self) -> BTreeMap<SvcKey, Svc> {
+    fn frontends(&self, affinity_id: u32) -> BTreeMap<SvcKey, Svc> {
         let active = self.rows.iter().filter(|row| row.flags.is_active()).count() as u32;
         let frontend = |flags, slots| Svc {
             service: self.id,
@@ -475,6 +486,7 @@ impl Allocated<'_> {
             // Frontends that only serve the cluster may choose without the table.
             maglev: if slots == 0 { 0 } else { self.maglev.base },
             slots,
+            affinity_id,
         };
 
         keys(self.spec)
@@ -516,6 +528,8 @@ pub fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, SvcFlags)> + '_
     let proto = proto_of(spec.protocol);
     let all = SvcFlags::REMOTE_ONLY.when(spec.remote_only)
         | SvcFlags::RESET.when(spec.options.reset)
+        | SvcFlags::SERVICE_AFFINITY.when(spec.options.has_service_affinity)
+        | SvcFlags::MOVES_FLOWS.when(spec.options.moves_flows)
         | spec
             .options
             .sleep

@@ -88,6 +88,7 @@ annotations:
       - {prefer: zone|node}
       - {backup: <name>}
       - {removed-backends: keep|reset, outlier-detection: enabled|disabled}
+      - {affinity-scope: port|service, udp-flows: keep|move}
       - {slow-start-seconds: <number>}
       - {port-ranges: <portranges>}
       - {idle-seconds: <number>, scale-target: deployment/<name>, wake-timeout-seconds: <number>}

@@ -14,11 +14,12 @@ use crate::run::Run;
 use crate::workload::kubectl;
 
 /// Maps whose entries belong to flows, and expire or are evicted.
-const FLOW_MAPS: [&str; 6] = [
+const FLOW_MAPS: [&str; 7] = [
     "AFFINITY",
     "CONNTRACK",
     "FRAGMENTS",
     "RECENT",
+    "SESSIONS",
     "TRAFFIC",
     "UDP_ORIGIN",
 ];

@@ -2,12 +2,14 @@
 - title: Load balancing
   text: "See [Load-balancing algorithms](../guides/networking/balancing.md) and [Nearby backends and backups](../guides/networking/tiers.md)."
   names:
+    service.skep.io/affinity-scope: ["Service", "`service` gives a client [one backend for all ports](../guides/networking/balancing.md#affinity), and is the default with port ranges. Otherwise the default is `port`."]
     service.skep.io/backup: ["Service", "Another Service in the namespace, which gets new connections while this one has no healthy backend."]
     service.skep.io/lb-algorithm: ["Service", "`random` (the default), `round-robin`, `least-connections`, `maglev` or `source-hash`."]
     service.skep.io/outlier-detection: ["Service", "`enabled` (the default) or `disabled`. Nodes avoid backends that do not accept connections."]
     service.skep.io/prefer: ["Service", "`zone` or `node`. Clients get a nearby backend, unless that would overload it."]
     service.skep.io/removed-backends: ["Service", "Whether to `keep` (the default) or `reset` TCP connections to a backend that leaves the Service."]
     service.skep.io/slow-start-seconds: ["Service", "How long a new backend takes to reach its full weight, from 0 (the default) to 3600."]
+    service.skep.io/udp-flows: ["Service", "Whether to `keep` UDP flows on a terminating backend, or [`move`](../guides/networking/rollouts.md#udp) them. The default is `keep`, except for port 53."]
     service.skep.io/weight: ["Pod", "The pod's weight in all its Services, from 1 to 1000. The default is 100."]
     service.skep.io/weights: ["EndpointSlice", "The weights of the endpoints, such as `10.0.0.1=5,10.0.0.2=300`."]
 - title: Addresses and ports

@@ -7,11 +7,12 @@
 mod affinity;
 
 use skep_abi::{
-    Affinity, AffinityKey, Backend, BackendKey, Be16, MaglevRow, PROTO_UDP, Svc, SvcFlags, Tuple,
+    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, PROTO_UDP, Svc, SvcFlags,
+    SvcKey, Tuple,
 };
 
 use self::affinity::has_affinity;
-pub use self::affinity::{recall_affinity, store_affinity};
+pub use self::affinity::{Recalled, follow_affinity, is_sticky, recall_affinity, store_affinity};
 use super::{Decision, FrontendTables, History, Query};
 use crate::copy;
 use crate::maglev::{flow_hash, hashed_port, is_hashed, node_salt, scale};
@@ -36,6 +37,8 @@ pub trait BackendTables: FrontendTables {
     /// Stores the backend of a client. If the table has no room, the client may get another one
     /// next time.
     fn set_affinity(&self, key: AffinityKey, last: Affinity);
+    /// Whether the session of a client with a backend [is open](super::is_session_open).
+    fn is_connected(&self, client: &Ip, backend: &Ip) -> bool;
     /// Nanoseconds of the monotonic clock.
     fn now_ns(&self) -> u64;
     /// A random number.
@@ -49,7 +52,7 @@ pub trait BackendTables: FrontendTables {
 
     /// See [`recall_affinity`].
     #[inline(always)]
-    fn recall_affinity(&self, flow: &Tuple, query: &mut Query, now_ns: u64) -> bool {
+    fn recall_affinity(&self, flow: &Tuple, query: &mut Query, now_ns: u64) -> Recalled {
         recall_affinity(self, flow, query, now_ns)
     }
 
@@ -88,25 +91,18 @@ pub trait BackendTables: FrontendTables {
 /// affinity, or else by the Service's algorithm.
 #[inline(always)]
 pub fn choose<T: BackendTables>(tables: &T, flow: &Tuple, query: &mut Query) -> Decision {
-    let is_sticky = query.frontend.affinity_timeout_s != 0;
-    let now_ns = if is_sticky { tables.now_ns() } else { 0 };
-
     let mut is_kept = false;
     if query.history != History::New {
         propose_previous(flow, query);
-        // A UDP flow may be a connection, as with QUIC, and stays with a terminating backend. With
-        // other protocols, only the first packet of a connection gets here.
-        let count = if query.history == History::Known && flow.proto == PROTO_UDP {
-            listed(&query.frontend)
-        } else {
-            usable(&query.frontend)
-        };
-        is_kept = tables.keep(query, count);
+        is_kept = tables.keep(query, keeping(flow, query));
     }
 
-    if !is_kept && is_sticky && query.history != History::Known {
-        let count = usable(&query.frontend);
-        is_kept = tables.recall_affinity(flow, query, now_ns) && tables.keep(query, count);
+    // The datagrams of an old flow must not take the client's other ports back to its backend.
+    let is_settled = is_kept && query.frontend.flags.contains(SvcFlags::SERVICE_AFFINITY);
+    let is_sticky = is_sticky(&query.frontend) && !is_settled;
+    let now_ns = if is_sticky { tables.now_ns() } else { 0 };
+    if !is_kept && is_sticky {
+        is_kept = follow_affinity(tables, flow, query, now_ns);
     }
 
     if !is_kept {
@@ -136,12 +132,12 @@ pub fn is_deterministic<T: BackendTables>(tables: &T, flow: &Tuple, query: &Quer
         || has_affinity(tables, flow, query)
 }
 
-/// Whether the Service still lists the flow's previous backend, in the same row. This is a cheap
+/// Whether the flow keeps its previous backend, which is still in the same row. This is a cheap
 /// check for callers that leave all other cases to a full decision.
 #[inline(always)]
 pub fn is_in_place<T: BackendTables>(tables: &T, flow: &Tuple, query: &mut Query) -> bool {
     propose_previous(flow, query);
-    query.history != History::New && confirm(tables, query, listed(&query.frontend))
+    query.history != History::New && confirm(tables, query, keeping(flow, query))
 }
 
 /// Keeps the query's candidate if it is among the first `count` backends of the list.
@@ -217,7 +213,7 @@ fn keeps_port(flow: &Tuple, query: &Query) -> bool {
 
 /// Makes the flow's previous backend the candidate.
 #[inline(always)]
-fn propose_previous(flow: &Tuple, query: &mut Query) {
+pub(super) fn propose_previous(flow: &Tuple, query: &mut Query) {
     copy(&mut query.backend, &query.previous);
     // Such a flow does not know the port in its backend's row.
     if keeps_port(flow, query) {
@@ -249,10 +245,25 @@ pub fn usable(frontend: &Svc) -> u32 {
     }
 }
 
-/// The number of backends that keep their flows.
+/// The number of backends in any state.
 #[inline(always)]
-fn listed(frontend: &Svc) -> u32 {
+pub(super) fn listed(frontend: &Svc) -> u32 {
     frontend.active.wrapping_add(frontend.terminating)
+}
+
+/// The number of backends that keep this flow if they have had it.
+#[inline(always)]
+fn keeping(flow: &Tuple, query: &Query) -> u32 {
+    // A UDP flow may be a connection, as with QUIC, and stays with a terminating backend. With
+    // other protocols, only the first packet of a connection gets here.
+    let is_connection = query.history == History::Known
+        && flow.proto == PROTO_UDP
+        && !query.frontend.flags.contains(SvcFlags::MOVES_FLOWS);
+    if is_connection {
+        listed(&query.frontend)
+    } else {
+        usable(&query.frontend)
+    }
 }
 
 /// Whether every usable backend is equally likely, whatever came before.
@@ -301,7 +312,12 @@ fn client_hash<T: BackendTables>(tables: &T, flow: &Tuple, query: &Query) -> u32
     } else {
         hashed_port(&query.frontend, flow.src_port)
     };
-    flow_hash(&query.key, &flow.src, port)
+    // All frontends of such a Service have equal tables, and must agree on the slot.
+    if query.frontend.flags.contains(SvcFlags::SERVICE_AFFINITY) {
+        flow_hash(&SvcKey::default(), &flow.src, port)
+    } else {
+        flow_hash(&query.key, &flow.src, port)
+    }
 }
 
 /// Compares the backend at index `first` with a random other one. Returns the index of the one

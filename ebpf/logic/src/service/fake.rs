@@ -55,6 +55,8 @@ pub(super) struct Node {
     pub(super) allowed_source: Option<Ip>,
     pub(super) affinities: RefCell<BTreeMap<AffinityKey, Affinity>>,
     pub(super) connections: RefCell<BTreeMap<Ip, u32>>,
+    /// The clients and backends of the open sessions.
+    pub(super) sessions: RefCell<Vec<(Ip, Ip)>>,
     pub(super) now_ns: Cell<u64>,
     pub(super) seed: Cell<u32>,
     pub(super) position: Cell<u32>,
@@ -78,6 +80,7 @@ impl Node {
             base,
             active,
             terminating,
+            affinity_id: SERVICE,
             ..Svc::default()
         };
         let frontends = [
@@ -178,8 +181,8 @@ impl BackendTables for Node {
         (base..base + count).find(|&row| self.backend(row).is_some_and(|it| is_same(&it, query)))
     }
 
-    fn maglev(&self, _: u32) -> Option<MaglevRow> {
-        None
+    fn maglev(&self, row: u32) -> Option<MaglevRow> {
+        Some(MaglevRow([(row % 50) as u16; MaglevRow::SLOTS]))
     }
 
     fn next_round_robin(&self, _: u32) -> u32 {
@@ -198,6 +201,10 @@ impl BackendTables for Node {
 
     fn set_affinity(&self, key: AffinityKey, last: Affinity) {
         self.affinities.borrow_mut().insert(key, last);
+    }
+
+    fn is_connected(&self, client: &Ip, backend: &Ip) -> bool {
+        self.sessions.borrow().contains(&(*client, *backend))
     }
 
     fn now_ns(&self) -> u64 {

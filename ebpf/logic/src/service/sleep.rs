@@ -2,7 +2,7 @@
 
 use skep_abi::{PROTO_TCP, PROTO_UDP, SvcFlags};
 
-use super::{Decision, Query, Tables};
+use super::{Decision, Query, Tables, is_sticky};
 use crate::maglev::is_hashed;
 
 /// Decides whether a new flow goes on to a backend, and records the use of its Service.
@@ -18,8 +18,8 @@ pub(super) fn admit<T: Tables>(tables: &T, query: &Query) -> Decision {
 
     // Connections that wait are translated per packet, and packets identify a client differently
     // than sockets do. If the client selects the backend, all its connections must take that path.
-    let is_sticky = frontend.affinity_timeout_s != 0 || is_hashed(frontend, true);
-    if query.client.is_socket() && query.key.proto == PROTO_TCP && is_sticky {
+    let is_by_client = is_sticky(frontend) || is_hashed(frontend, true);
+    if query.client.is_socket() && query.key.proto == PROTO_TCP && is_by_client {
         return Decision::PerPacket;
     }
 

@@ -49,6 +49,8 @@ pub enum Deferral {
     PerPacketPod,
     /// It is a UDP socket of one of Skep's pods.
     PodDatagrams,
+    /// The connection must get the same backend as the pod's datagrams, which have no socket hook.
+    ServiceAffinity,
 }
 
 /// The socket of a call, and its process.
@@ -70,8 +72,8 @@ pub trait Socket: Sized {
 
     /// See [`deferral`]. Programs override it with a global function.
     #[inline(always)]
-    fn deferral<T: FrontendTables>(&self, tables: &T, flow: &Tuple, connects: bool) -> Deferral {
-        deferral(tables, self, flow, connects)
+    fn deferral<T: FrontendTables>(&self, tables: &T, call: &Call, connects: bool) -> Deferral {
+        deferral(tables, self, call, connects)
     }
 }
 
@@ -124,7 +126,7 @@ pub fn decide_call<T: Tables, S: Socket>(
 pub fn deferral<T: FrontendTables, S: Socket>(
     tables: &T,
     socket: &S,
-    flow: &Tuple,
+    Call { flow, query }: &Call,
     connects: bool,
 ) -> Deferral {
     let Some(config) = tables.config() else {
@@ -159,9 +161,12 @@ pub fn deferral<T: FrontendTables, S: Socket>(
         return Deferral::PerPacketPod;
     }
 
+    let has_service_affinity = query.frontend.flags.contains(SvcFlags::SERVICE_AFFINITY);
     // A socket that an earlier version has translated keeps its backends.
     if is_udp && manages_pods && !socket.was_translated() {
         Deferral::PodDatagrams
+    } else if !is_udp && manages_pods && has_service_affinity {
+        Deferral::ServiceAffinity
     } else {
         Deferral::None
     }
@@ -231,7 +236,9 @@ impl<T: Tables, S: Socket> Caller for SocketCaller<'_, T, S> {
             && query.frontend.flags.contains(SvcFlags::EXTERNAL_IP)
             && self.socket.is_daemon()
             && !self.tables.is_node(&flow.dst);
-        if is_exempt || self.socket.deferral(self.tables, flow, self.connects) != Deferral::None {
+        if is_exempt
+            || self.socket.deferral(self.tables, self.call, self.connects) != Deferral::None
+        {
             Decision::Pass
         } else {
             found

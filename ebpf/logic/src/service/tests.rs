@@ -5,8 +5,8 @@ use std::vec::Vec;
 
 use proptest::prelude::*;
 use skep_abi::{
-    Backend, ConfigFlags, PARKING_PORT, PROTO_ICMP, PROTO_TCP, PROTO_UDP, PodNetns, RangeTarget,
-    SCOPE_INTERNAL, SvcFlags,
+    Backend, BackendFlags, ConfigFlags, CtRef, CtRow, CtState, PARKING_PORT, PROTO_ICMP, PROTO_TCP,
+    PROTO_UDP, PodNetns, RangeTarget, SCOPE_INTERNAL, Session, SvcFlags,
 };
 
 use super::fake::*;
@@ -171,6 +171,154 @@ fn sockets_that_share_a_flow_keep_an_active_backend_after_the_affinity_has_expir
         let flow = udp().after(History::OtherSocket, pod(20), 20);
         assert_eq!(flow.backend(&node).addr, pod(20));
     }
+}
+
+#[test]
+fn a_stateless_udp_flow_leaves_a_terminating_backend_only() {
+    let node = Node::new(0, 50, 1);
+    node.change(|it| it.flags = SvcFlags::MOVES_FLOWS);
+    for (row, stays) in [(20, true), (50, false)] {
+        let mut flow = udp().after(History::Known, pod(row), row.into());
+        let (_, query) = flow.decide(&node);
+        assert_eq!(query.is_unchanged(), stays);
+
+        flow.query.frontend = query.frontend;
+        flow.query.key = query.key;
+        assert_eq!(is_in_place(&node, &flow.tuple, &mut flow.query), stays);
+    }
+}
+
+/// A Service with 50 backends and Service-wide affinity, whose UDP port has its own id and rows.
+fn two_ports() -> Node {
+    let node = Node::new(0, 50, 0);
+    let of_udp = |row: &Backend| Backend {
+        service: SERVICE + 1,
+        port: Be16::new(5_060),
+        ..*row
+    };
+    let rows = Vec::from_iter(node.rows.borrow().iter().map(of_udp));
+    node.rows.borrow_mut().extend(rows);
+
+    node.change(|it| it.flags = SvcFlags::SERVICE_AFFINITY);
+    node.expose(key(VIP, 80, PROTO_UDP), |it| {
+        it.service = SERVICE + 1;
+        it.base = 50;
+    });
+    node
+}
+
+#[test]
+fn all_ports_share_the_affinity_or_the_hash_of_a_client() {
+    let changes: [fn(&mut Svc); 2] = [
+        |it| it.affinity_timeout_s = 60,
+        |it| {
+            it.flags |= SvcFlags::SOURCE_HASH;
+            it.slots = 251;
+        },
+    ];
+    for change in changes {
+        let node = two_ports();
+        node.change(change);
+        let mut chosen = BTreeSet::new();
+        for client in 100..140 {
+            let backend = |flow: TestFlow| flow.from(Client::Local, pod(client)).backend(&node);
+            let signaling = backend(tcp());
+            let media = backend(udp());
+            assert_eq!((media.addr, media.port.get()), (signaling.addr, 5_060));
+            chosen.insert(media.addr);
+        }
+        assert!(chosen.len() > 5, "{chosen:?}");
+    }
+}
+
+#[test]
+fn only_a_connected_client_keeps_a_terminating_backend_and_none_an_ejected_one() {
+    for (is_connected, state, stays) in [
+        (true, BackendFlags::TERMINATING, true),
+        (false, BackendFlags::TERMINATING, false),
+        (true, BackendFlags::UNREACHABLE, false),
+    ] {
+        for timeout_s in [0, 60] {
+            let node = two_ports();
+            node.change(|it| it.affinity_timeout_s = timeout_s);
+            let first = tcp().backend(&node);
+            let session = (tcp().tuple.src, first.addr);
+            node.sessions
+                .replace(Vec::from_iter(is_connected.then_some(session)));
+
+            node.rows.borrow_mut().swap(first.row as usize, 49);
+            node.rows.borrow_mut()[49].flags = state;
+            node.change(|it| {
+                it.active = 49;
+                it.terminating = 1;
+            });
+            let repeated_syn = tcp().after(History::Known, first.addr, first.row);
+            for flow in [tcp(), repeated_syn] {
+                assert_eq!(flow.backend(&node).addr == first.addr, stays, "{state:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn an_old_flow_does_not_take_a_client_back() {
+    let node = two_ports();
+    node.change(|it| it.affinity_timeout_s = 60);
+    let current = tcp().backend(&node);
+    let other = (current.row + 1) % 50;
+    let mut old = udp().after(History::Known, pod(other as u8), 50 + other);
+    old.query.previous.port = Be16::new(5_060);
+    assert!(old.decide(&node).1.is_unchanged());
+    assert_eq!(tcp().backend(&node), current);
+}
+
+#[test]
+fn a_full_session_has_its_oldest_connections_and_the_newest() {
+    let mut session = Session::default();
+    let mut join = |row, ended| {
+        let new = CtRef {
+            row,
+            serial: 0,
+            is_set: 1,
+        };
+        join_session(&mut session, new, |it| match it.row {
+            row if it.is_set == 0 || row == ended => Liveness::Ended,
+            _ => Liveness::Opening,
+        });
+    };
+    (1..=9).for_each(|row| join(row, 0));
+    join(10, 3);
+    assert_eq!(session.connections.map(|it| it.row), [1, 2, 10, 4, 5, 9]);
+    assert!(!is_session_open(&session, |_| Liveness::Opening));
+}
+
+#[test]
+fn a_reference_ends_with_its_connection() {
+    let connection = CtRef {
+        is_set: 1,
+        ..CtRef::default()
+    };
+    let after = |change: fn(&mut CtRow)| {
+        let mut row = CtRow::default();
+        row.original.src = OUTSIDE;
+        row.status.state = CtState::ESTABLISHED;
+        row.status.seen = 100;
+        change(&mut row);
+        liveness(connection, &row, &OUTSIDE, &[10; 32], 100)
+    };
+
+    assert_eq!(after(|_| {}), Liveness::Open);
+    assert_eq!(
+        after(|it| it.status.state = CtState::SYN_SENT),
+        Liveness::Opening
+    );
+    assert_eq!(
+        after(|it| it.status.state = CtState::FIN_WAIT),
+        Liveness::Ended
+    );
+    assert_eq!(after(|it| it.status.seen = 89), Liveness::Ended);
+    assert_eq!(after(|it| it.status.serial = 1), Liveness::Ended);
+    assert_eq!(after(|it| it.original.src = NODE), Liveness::Ended);
 }
 
 proptest! {
@@ -351,6 +499,29 @@ fn a_range_leads_to_the_listed_port_of_its_own_service() {
 }
 
 #[test]
+fn a_first_datagram_is_the_services_if_its_answer_could_come_back() {
+    let mut node = Node::new(0, 3, 0);
+    node.change(|it| it.flags = SvcFlags::EXTERNAL);
+    node.range = Some(RangeTarget {
+        service: SERVICE,
+        port: Be16::new(80),
+        pad: [0; 2],
+    });
+    let decide = |sender, port| {
+        let mut flow = TestFlow::to(sender, port, PROTO_UDP).from(Client::Local, OUTSIDE);
+        let is_adopted = decide_first_datagram(&node, &VIP, &mut flow.tuple, &mut flow.query);
+        let backend = flow.query.backend;
+        is_adopted.then_some((flow.tuple.dst, backend.row, backend.port.get()))
+    };
+
+    assert_eq!(decide(pod(2), 5_000), Some((VIP, 2, 5_000)));
+    assert_eq!(decide(pod(3), 5_000), None, "not a backend");
+    assert_eq!(decide(pod(2), 80), None, "port 80 leads to another port");
+    node.change(|it| it.flags |= SvcFlags::SOURCES);
+    assert_eq!(decide(pod(2), 5_000), None, "the client is not admitted");
+}
+
+#[test]
 fn a_flow_waits_for_a_sleeping_service_until_its_timeout() {
     let node = Node::new(0, 0, 0);
     node.change(|it| it.flags = SvcFlags::SLEEPS);
@@ -486,10 +657,13 @@ fn some_sockets_of_pods_are_translated_per_packet() {
     assert_eq!(meshed.connect(&node, tcp()), PASS);
     assert_eq!(nested.connect(&node, tcp()), PASS);
     assert_eq!(of_host_container.connect(&node, tcp()), Action::Translate);
+    node.change(|it| it.flags = SvcFlags::SERVICE_AFFINITY);
+    assert_eq!(plain.connect(&node, tcp()), PASS);
 
     // The pods of another CNI have no program at their interface.
     node.config.pods_cgroup = 0;
     assert_eq!(plain.connect(&node, udp()), Action::Translate);
+    assert_eq!(plain.connect(&node, tcp()), Action::Translate);
 }
 
 #[test]

@@ -98,7 +98,12 @@ fn send<N: PodNetwork>(skb: Skb, cx: &mut Context) -> Step {
     }
 
     if N::ENFORCES_POLICY {
+        let may_be_first = may_be_service && service::may_be_first_datagram(cx);
         pods::check(skb, cx, Path::Direct)?;
+        // Only now, so that no backend gets past its egress policies.
+        if may_be_first {
+            service::adopt_first_datagram(cx);
+        }
     }
     N::forward(skb, cx)
 }

@@ -273,14 +273,14 @@ impl Socket for CallingSocket {
     }
 
     #[inline(always)]
-    fn deferral<T: FrontendTables>(&self, _: &T, flow: &Tuple, connects: bool) -> Deferral {
-        find_deferral(self.0, flow, connects)
+    fn deferral<T: FrontendTables>(&self, _: &T, call: &Call, connects: bool) -> Deferral {
+        find_deferral(self.0, call, connects)
     }
 }
 
 #[global]
-fn find_deferral(ctx: *mut bpf_sock_addr, flow: &Tuple, connects: bool) -> Deferral {
-    deferral(&Services, &CallingSocket(ctx), flow, connects)
+fn find_deferral(ctx: *mut bpf_sock_addr, call: &Call, connects: bool) -> Deferral {
+    deferral(&Services, &CallingSocket(ctx), call, connects)
 }
 
 /// Whether a daemon makes the call. Another process gains nothing by taking a daemon's name.
@@ -306,6 +306,7 @@ fn flags_of(call: &Call) -> SockFlags {
     let flags = call.query.frontend.flags;
     SockFlags::COUNTED.when(flags.contains(SvcFlags::LEAST_CONNECTIONS))
         | SockFlags::SLEEPS.when(flags.contains(SvcFlags::SLEEPS))
+        | SockFlags::SESSION.when(flags.contains(SvcFlags::SERVICE_AFFINITY))
 }
 
 /// Stores the translation of a UDP socket. If it begins to send to this backend, counts and reports

@@ -24,6 +24,7 @@ use crate::observe::stats::{ESTABLISHED, RETRANSMITS, add_stat};
 use crate::table::address::{is_pod_ip, remote_flags};
 use crate::table::backend::{answered, attempted, count_connection, note_use};
 use crate::table::service::service_at;
+use crate::table::session::count_socket;
 use crate::table::traffic::add_traffic;
 
 const AF_INET: u32 = 2;
@@ -32,7 +33,7 @@ const SRTT_SHIFT: u32 = 3;
 
 /// Tracks outgoing connections of pods and the host. The kernel calls this on the first SYN, on
 /// establishment and on each retransmit. After the handshake, changes of state only call it if the
-/// connection is counted, if its Service scales to zero, or with traffic accounting.
+/// connection has [`SockFlags`], or with traffic accounting.
 #[sock_ops]
 fn sock_ops(mut ctx: SockOpsContext) -> u32 {
     let ctx = &mut ctx;
@@ -95,19 +96,14 @@ fn establish(ctx: &mut SockOpsContext) {
         latency_us = latency(ctx, origin);
         service = origin.service;
         service_port = origin.port;
-        follows_state = origin
-            .transport
-            .connect()
-            .flags()
-            .intersects(SockFlags::COUNTED | SockFlags::SLEEPS);
+        let flags = origin.transport.connect().flags();
+        follows_state = !flags.is_empty();
         answered(&backend(origin));
-        if origin
-            .transport
-            .connect()
-            .flags()
-            .contains(SockFlags::SLEEPS)
-        {
+        if flags.contains(SockFlags::SLEEPS) {
             note_use(service);
+        }
+        if flags.contains(SockFlags::SESSION) {
+            count_socket(&client(ctx.ops), &origin.backend, 1);
         }
         add_stat(service, ESTABLISHED, latency_us);
     }
@@ -143,18 +139,18 @@ fn end(ctx: &mut SockOpsContext) {
         settle_socket(ctx);
     }
     let was_established = ctx.arg(0) != BPF_TCP_SYN_SENT;
+    let leaves_established = ctx.arg(0) == BPF_TCP_ESTABLISHED;
+    let ops = ctx.ops;
     if let Some(origin) = stored(ctx, 0) {
+        let flags = origin.transport.connect().flags();
+        if flags.contains(SockFlags::SESSION) && leaves_established {
+            count_socket(&client(ops), &origin.backend, -1);
+        }
         if is_counted(origin) {
             origin.transport.connect_mut().remove(SockFlags::COUNTED);
             count_connection(&backend(origin), -1);
         }
-        if origin
-            .transport
-            .connect()
-            .flags()
-            .contains(SockFlags::SLEEPS)
-            && was_established
-        {
+        if flags.contains(SockFlags::SLEEPS) && was_established {
             note_use(origin.service);
         }
     }
@@ -172,17 +168,13 @@ fn settle_socket(ctx: &mut SockOpsContext) {
         return;
     }
     // SAFETY: as above.
-    let (bytes, port, netns) = unsafe {
+    let (bytes, port) = unsafe {
         let bytes = TrafficBytes::of_socket((*ops).bytes_acked, (*ops).bytes_received);
-        (
-            bytes,
-            (*ops).remote_port >> 16,
-            bpf_get_netns_cookie(ops.cast()),
-        )
+        (bytes, (*ops).remote_port >> 16)
     };
     let service = stored(ctx, 0).map_or(0, |origin| origin.service);
     let mut key = TrafficKey {
-        client: Ip::of_cookie(netns),
+        client: client(ops),
         server: ends(ops).1,
         service,
     };
@@ -200,6 +192,13 @@ fn settle_socket(ctx: &mut SockOpsContext) {
         }
     }
     add_traffic(&key, &bytes);
+}
+
+/// The socket's network namespace, as the client of a Service.
+#[inline(always)]
+fn client(ops: *mut bpf_sock_ops) -> Ip {
+    // SAFETY: the helper reads the context that it is given.
+    Ip::of_cookie(unsafe { bpf_get_netns_cookie(ops.cast()) })
 }
 
 #[inline(always)]

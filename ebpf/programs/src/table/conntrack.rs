@@ -6,7 +6,7 @@
 use aya_ebpf::bindings::BPF_NOEXIST;
 use skep_abi::{
     BackendKey, CT_COUNTERS, CT_TICK_BITS, CtEntry, CtEntryFlags, CtKind, CtRow, CtState, CtStatus,
-    CtStatusFlags, CtVerdict, Ip, Metric, PROTO_TCP, Tuple, ZONE_NODE,
+    CtStatusFlags, CtVerdict, Ip, Metric, PROTO_TCP, Tuple, ZONE_NODE, ZONE_RETIRED,
 };
 use skep_global::global;
 use skep_logic::{
@@ -269,6 +269,69 @@ pub fn demote_connection(conn: &Connection) {
             },
         );
     }
+}
+
+/// Frees the tuple of a UDP flow for a connection to another backend, unless the connection has
+/// changed since it was found. It gets a key that no packet has, and translates late replies until
+/// it expires (ADR 377). `key` is the tuple of the client's packets.
+#[inline(always)]
+pub fn retire_connection(key: &Tuple, conn: &mut Connection) {
+    const ATTEMPTS: u8 = 4;
+    if lock_for_retirement(key, conn) {
+        let is_retired = (0..ATTEMPTS).any(|attempt| add_retired(conn, attempt.into()));
+        finish_retirement(key, conn, is_retired);
+        if !is_retired {
+            conn.release();
+        }
+    }
+    conn.clear();
+}
+
+/// The serial number stays, so replies still find the connection while it is busy.
+#[global]
+fn lock_for_retirement(key: &Tuple, conn: &Connection) -> bool {
+    let busy = CtStatus {
+        state: CtState::BUSY,
+        ..conn.status
+    };
+    let Some(row) = Row::at(conn.entry.row) else {
+        return false;
+    };
+    if conn.status.state.0 <= CtState::DELETED.0 || !row.swap(conn.status, busy) {
+        return false;
+    }
+
+    // Another CPU may have retired it, and the key may already belong to its successor.
+    let has_key = row.with(|row| row.original.zone) == key.zone;
+    if !has_key {
+        row.swap(busy, conn.status);
+    }
+    has_key
+}
+
+#[global]
+fn add_retired(conn: &Connection, attempt: u32) -> bool {
+    Row::at(conn.entry.row).is_some_and(|row| {
+        row.with(|row| {
+            row.original.zone = ZONE_RETIRED | conn.entry.row.wrapping_add(attempt) as u8;
+            add_original(&row.original, conn) == Added::Yes
+        })
+    })
+}
+
+#[global]
+fn finish_retirement(key: &Tuple, conn: &mut Connection, is_retired: bool) {
+    let Some(row) = Row::at(conn.entry.row) else {
+        return;
+    };
+    if is_retired {
+        let _ = CT_INDEX.remove(*key);
+    } else {
+        row.with(|row| row.original.zone = key.zone);
+    }
+    // Unlike a stream, it expires soon, and may be evicted.
+    conn.status.state = CtState::REPLIED;
+    row.swap(row.status(), conn.status);
 }
 
 /// Takes a row for a new connection, and fills it from `new`, whose verdict has no stamp yet.

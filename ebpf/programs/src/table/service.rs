@@ -9,8 +9,8 @@ use skep_abi::{
 };
 use skep_global::global;
 use skep_logic::{
-    BackendTables, Client, Decision, FrontendTables, Query, Tables, Trie, choose, copy, find,
-    is_deterministic, is_same, keep, less_loaded, lookup, place, recall_affinity, select,
+    BackendTables, Client, Decision, FrontendTables, Query, Recalled, Tables, Trie, choose, copy,
+    find, is_deterministic, is_same, keep, less_loaded, lookup, place, recall_affinity, select,
     store_affinity,
 };
 
@@ -18,6 +18,7 @@ use crate::kernel::{now_ns, random};
 use crate::maps::{AFFINITY, BACKENDS, CONNECTIONS, MAGLEV, SVC, SealedMap as _, TrieMap, config};
 use crate::table::address::{is_host_local, is_node, remote_flags};
 use crate::table::backend::{next_round_robin, note_use};
+use crate::table::session::is_connected_to;
 
 /// The node's Service tables.
 pub struct Services;
@@ -124,6 +125,11 @@ impl BackendTables for Services {
     }
 
     #[inline(always)]
+    fn is_connected(&self, client: &Ip, backend: &Ip) -> bool {
+        is_connected_to(client, backend)
+    }
+
+    #[inline(always)]
     fn now_ns(&self) -> u64 {
         now_ns()
     }
@@ -139,7 +145,7 @@ impl BackendTables for Services {
     }
 
     #[inline(always)]
-    fn recall_affinity(&self, flow: &Tuple, query: &mut Query, now_ns: u64) -> bool {
+    fn recall_affinity(&self, flow: &Tuple, query: &mut Query, now_ns: u64) -> Recalled {
         read_affinity(flow, query, now_ns)
     }
 
@@ -190,14 +196,15 @@ pub fn service_at(addr: &Ip, port: Be16, proto: u8, client: Client) -> Option<u3
 /// Returns -1 if there is none.
 #[global]
 fn find_service(addr: &Ip, port: u32, proto: u32, client: Client) -> i64 {
-    let mut key = SvcKey {
+    let key = SvcKey {
         addr: *addr,
         port: Be16::from_ne(port),
         proto: proto as u8,
         scope: SCOPE_EXTERNAL,
     };
-    let mut frontend = Svc::default();
-    if find(&Services, client, &mut key, &mut frontend) {
+    // As one variable, the two need no padding on the stack.
+    let (key, frontend) = &mut (key, Svc::default());
+    if find(&Services, client, key, frontend) {
         frontend.service.into()
     } else {
         -1
@@ -225,7 +232,7 @@ fn is_backend_deterministic(flow: &Tuple, query: &Query) -> bool {
 }
 
 #[global]
-fn read_affinity(flow: &Tuple, query: &mut Query, now_ns: u64) -> bool {
+fn read_affinity(flow: &Tuple, query: &mut Query, now_ns: u64) -> Recalled {
     recall_affinity(&Services, flow, query, now_ns)
 }
 

@@ -1,6 +1,8 @@
 //! The checks of a Service's port ranges.
 
-use skep_balancing::{ALGORITHM, Invalid, PORT_RANGES, PortRange, RangedPort, parse_port_ranges};
+use skep_balancing::{
+    ALGORITHM, FORWARDING_MODE, Invalid, PORT_RANGES, PortRange, RangedPort, parse_port_ranges,
+};
 
 use crate::Severity::{Error, Warning};
 use crate::finding::Problem;
@@ -53,6 +55,23 @@ pub(super) fn blocked(index: &Index<'_>, service: &Service, pods: &[&Pod]) -> Op
         );
         Some(Warning.of("BlockedByPolicy", &cause, &remedy))
     })
+}
+
+/// Reports a UDP range whose backends cannot send first to some clients of the load balancer.
+pub(super) fn hides_clients(service: &Service) -> Option<Problem> {
+    let spec = &service.spec;
+    let uses_snat = spec.type_.as_deref() == Some("LoadBalancer")
+        && spec.external_traffic_policy.as_deref() != Some("Local")
+        && service.annotation(FORWARDING_MODE) != Some("dsr");
+    let ranges = parse(service).filter(|_| uses_snat)?.ok()?;
+    let range = ranges.iter().find(|it| it.protocol == "UDP")?.range;
+
+    let cause = format!(
+        "datagrams that a backend sends first from {range}/UDP are lost if the client came \
+         through another node"
+    );
+    let remedy = format!("set externalTrafficPolicy to Local, or {FORWARDING_MODE} to dsr");
+    Some(Warning.of("BackendCannotSendFirst", &cause, &remedy))
 }
 
 /// `None` without the annotation.

@@ -46,6 +46,13 @@ healthy:
   media:
     Service: &media {metadata: {annotations: {service.skep.io/port-ranges: 80=9000-9999}}}
     NetworkPolicy: {spec: {ingress: [{ports: [{port: 8080}, {port: 9000, endPort: 9999}]}]}}
+  relay:
+    Service:
+      metadata: &relay {annotations: {service.skep.io/port-ranges: 80=9000-9999}}
+      spec: {type: LoadBalancer, externalTrafficPolicy: Local, ports: &udp [{port: 80, targetPort: 8080, protocol: UDP}]}
+      status: &allocated {loadBalancer: {ingress: [{ip: 192.0.2.7}]}}
+    Pod: &udp-pod {spec: {containers: [{name: main, ports: [{containerPort: 8080, protocol: UDP}]}]}}
+    EndpointSlice: &udp-slice {ports: [{port: 8080, protocol: UDP}]}
   backed: {Service: {metadata: &backed {annotations: {service.skep.io/backup: public}}}}
   nightly: {Pod: null, CronJob: {}, NetworkPolicy: {}}
   recreating: {Pod: {metadata: {deletionTimestamp: &recent "2026-01-01T11:59:55Z"}}, Deployment: {}}
@@ -138,6 +145,11 @@ mistakes:
     Service: *media
     NetworkPolicy: {spec: {ingress: [{ports: [{port: 8080}, {port: 9000}]}]}}
     expect: {Warning Service BlockedByPolicy: endPort 9999}
+  range-snat:
+    Service: {metadata: *relay, spec: {type: LoadBalancer, ports: *udp}, status: *allocated}
+    Pod: *udp-pod
+    EndpointSlice: *udp-slice
+    expect: {Warning Service BackendCannotSendFirst: externalTrafficPolicy to Local}
   range-name:
     Service: {metadata: {annotations: {service.skep.io/port-ranges: rtp=all}}}
     expect: {Error Service InvalidPortRanges: a port in spec.ports}

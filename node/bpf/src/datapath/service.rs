@@ -71,6 +71,12 @@ impl Datapath {
         std::mem::take(&mut self.state().removed_backends)
     }
 
+    /// Listed backends that UDP flows must leave since the last call, for
+    /// [`Inspector::stale_udp_sockets`].
+    pub fn take_draining_backends(&self) -> HashSet<RemovedBackend> {
+        std::mem::take(&mut self.state().draining_backends)
+    }
+
     /// Whether a UDP service has changed since the last call, so that sockets may be stale.
     pub fn take_udp_changed(&self) -> bool {
         std::mem::take(&mut self.state().udp_changed)
@@ -98,6 +104,8 @@ impl Datapath {
             state.grace.written(state.tables.edits());
             let removed = plan.removed_backends.iter().map(RemovedBackend::of_row);
             state.removed_backends.extend(removed);
+            let draining = plan.draining_backends.iter().map(RemovedBackend::of_row);
+            state.draining_backends.extend(draining);
             state.udp_changed |= plan.affects_udp();
             Ok(plan)
         })?;

@@ -46,6 +46,8 @@ pub(super) struct State {
     pub(super) remotes: Option<Vec<RemoteSpec>>,
     /// Backends that were removed since the last call of [`Datapath::take_removed_backends`].
     pub(super) removed_backends: HashSet<RemovedBackend>,
+    /// The same for [`Datapath::take_draining_backends`].
+    pub(super) draining_backends: HashSet<RemovedBackend>,
     /// Whether a UDP service has changed since the last call of [`Datapath::take_udp_changed`].
     pub(super) udp_changed: bool,
 }
@@ -90,6 +92,7 @@ impl State {
             is_policy_settled: false,
             remotes: None,
             removed_backends: HashSet::new(),
+            draining_backends: HashSet::new(),
             // The previous daemon may have left sockets parked.
             udp_changed: true,
         })

@@ -7,7 +7,7 @@ use skep_abi::{
     AFFINITY, AffinityKey, BACKENDS, Be16, CT_INDEX, ConfigFlags, EGRESS, Endpoint, INTERFACES,
     IPCACHE, Ip, Metric, NAME_NODE, NODE_ADDRS, NODE_OWN, PROTO_UDP, PrefixKey, Remote, Svc, Tuple,
 };
-use skep_logic::{Client, usable};
+use skep_logic::{Client, Query, follow_affinity, is_sticky, usable};
 use skep_tables::MapEntry;
 
 use super::frame::{Ends, ends};
@@ -18,6 +18,7 @@ use super::{
 use crate::error::Error;
 use crate::explain::trial::Ran;
 use crate::inspect::hook::place;
+use crate::kernel::clock::now_ns;
 use crate::kernel::interface::interface_name;
 use crate::kernel::stack::{NoRoute, route};
 
@@ -510,8 +511,8 @@ impl Explainer<'_> {
         Ok(hook.own.is_some())
     }
 
-    /// Copies the backend that the client had last to the copy's own table. Returns whether there
-    /// is one.
+    /// Copies the backend that the client had last to the copy's own table. Returns whether the
+    /// client gets it again.
     pub(super) fn renew_affinity(
         &self,
         question: &Question,
@@ -520,13 +521,20 @@ impl Explainer<'_> {
         let client = question.source.map_or(Ip::NONE, Ip::from);
         let key = AffinityKey {
             client,
-            service: frontend.service,
+            service: frontend.affinity_id,
         };
-        let affinity = if frontend.affinity_timeout_s == 0 {
-            None
-        } else {
-            self.kernel.maps[AFFINITY].get(&key)?
+        let flow = Tuple {
+            src: client,
+            ..Tuple::default()
         };
+        let mut query = Query {
+            frontend: *frontend,
+            ..Query::default()
+        };
+
+        let tables = self.service_tables();
+        let holds = is_sticky(frontend) && follow_affinity(&tables, &flow, &mut query, now_ns());
+        let affinity = self.kernel.maps[AFFINITY].get(&key)?.filter(|_| holds);
         match affinity {
             Some(last) => self.trial.affinity.put(&key, &last)?,
             None => drop(self.trial.affinity.delete(&key)?),

@@ -87,6 +87,9 @@ impl Explainer<'_> {
                 "this pod's Services are translated per packet"
             }
             (_, Deferral::PodDatagrams) => "a pod's UDP sockets are translated per packet",
+            (_, Deferral::ServiceAffinity) => {
+                "the pod keeps one backend for TCP and UDP, so both are translated per packet"
+            }
             (Action::Pass(Decision::Pass), Deferral::None) => {
                 let decision = "no Service has this address and port; not translated";
                 steps.push(step(at, decision, Vec::new()));
@@ -168,7 +171,7 @@ impl Explainer<'_> {
 
         let key = AffinityKey {
             client: flow.src,
-            service: frontend.service,
+            service: frontend.affinity_id,
         };
         let how = if count == 1 {
             "its only backend".to_owned()
@@ -291,8 +294,8 @@ impl Socket for NewSocket {
 
     fn recall(&self, _call: &mut Call) {}
 
-    fn deferral<T: FrontendTables>(&self, tables: &T, flow: &Tuple, connects: bool) -> Deferral {
-        self.deferral.set(deferral(tables, self, flow, connects));
+    fn deferral<T: FrontendTables>(&self, tables: &T, call: &Call, connects: bool) -> Deferral {
+        self.deferral.set(deferral(tables, self, call, connects));
         self.deferral.get()
     }
 }

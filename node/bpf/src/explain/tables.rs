@@ -3,13 +3,16 @@
 use std::cell::Cell;
 
 use skep_abi::{
-    AFFINITY, Affinity, AffinityKey, Backend, BackendKey, Config, Ip, MaglevRow, Map, NODE_ADDRS,
-    NODE_OWN, RemoteFlags, SVC, Svc, SvcKey, Tuple,
+    AFFINITY, Affinity, AffinityKey, Backend, BackendKey, CONNTRACK, Config, CtRef, Ip, MaglevRow,
+    Map, NODE_ADDRS, NODE_OWN, RemoteFlags, SESSIONS, SVC, SessionKey, Svc, SvcKey, Tuple,
 };
-use skep_logic::{BackendTables, FrontendTables, Query, Tables, Trie, is_hashed, is_same, place};
+use skep_logic::{
+    BackendTables, FrontendTables, Liveness, Query, Tables, Trie, is_hashed, is_same,
+    is_session_open, liveness, place,
+};
 use skep_tables::{MapEntry, Show};
 
-use crate::kernel::clock::now_ns;
+use crate::kernel::clock::{now_ns, ticks};
 use crate::kernel::mapped::MappedRows;
 use crate::maps::Maps;
 
@@ -130,6 +133,18 @@ impl BackendTables for KernelTables<'_> {
     }
 
     fn set_affinity(&self, _key: AffinityKey, _last: Affinity) {}
+
+    fn is_connected(&self, &client: &Ip, &backend: &Ip) -> bool {
+        let Ok(Some(session)) = self.maps[SESSIONS].get(&SessionKey { client, backend }) else {
+            return false;
+        };
+        let timeouts = &self.config.ct_timeouts;
+        let liveness = |connection: CtRef| match self.maps[CONNTRACK].get(&connection.row) {
+            Ok(Some(row)) => liveness(connection, &row, &client, timeouts, ticks(now_ns())),
+            _ => Liveness::Ended,
+        };
+        is_session_open(&session, liveness)
+    }
 
     fn now_ns(&self) -> u64 {
         now_ns()

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
-use skep_abi::{AFFINITY, NAME_SERVICE, SVC};
+use skep_abi::{AFFINITY, NAME_SERVICE, SVC, Svc};
 use skep_tables::client;
 
 use crate::error::Error;
@@ -35,19 +35,22 @@ impl Inspector {
     pub fn affinity(&self) -> Result<Vec<AffinityRow>, Error> {
         let names = self.names(NAME_SERVICE)?;
         let frontends = self.maps[SVC].dump()?.into_iter();
-        let timeouts: HashMap<u32, u32> = frontends
-            .map(|(_, frontend)| (frontend.service, frontend.affinity_timeout_s))
+        let frontends: HashMap<u32, Svc> = frontends
+            .map(|(_, frontend)| (frontend.affinity_id, frontend))
             .collect();
         let now = now_ns();
         let rows = self.maps[AFFINITY]
             .dump()?
             .into_iter()
             .map(|(key, affinity)| {
-                let timeout = u64::from(timeouts.get(&key.service).copied().unwrap_or(0));
+                let frontend = frontends.get(&key.service).copied().unwrap_or_default();
+                let timeout = u64::from(frontend.affinity_timeout_s);
+                // The port whose id the others share may be gone.
+                let name = names.get(&key.service).or(names.get(&frontend.service));
                 let silent = now.saturating_sub(affinity.used_ns) / NS_PER_S;
                 AffinityRow {
                     client: client(&key.client),
-                    service: names.get(&key.service).cloned().unwrap_or_default(),
+                    service: name.cloned().unwrap_or_default(),
                     service_id: key.service,
                     backend: SocketAddr::new(affinity.addr.into(), affinity.port.get()),
                     expires_s: timeout.saturating_sub(silent) as u32,

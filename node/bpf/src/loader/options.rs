@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use skep_abi::{
     AFFINITY, BACKENDS, CONNTRACK, CT_BYTES, CT_INDEX, CT_TICK_BITS, CtState, CtTimeouts, DOMAINS,
-    IPCACHE, MAPS, MapKind, MapSpec, NAMES, SVC, UDP_ORIGIN,
+    IPCACHE, MAPS, MapKind, MapSpec, NAMES, SESSIONS, SVC, UDP_ORIGIN,
 };
 
 use crate::kernel::pin::is_fixed;
@@ -281,7 +281,7 @@ impl Sizes {
             // Each connection has an entry for both directions.
             name if name == CT_INDEX.name => self.connections.saturating_mul(2),
             // A node with a larger connection table also has more clients.
-            name if name == AFFINITY.name || name == UDP_ORIGIN.name => {
+            name if [AFFINITY.name, SESSIONS.name, UDP_ORIGIN.name].contains(&name) => {
                 spec.entries * self.connections.div_ceil(CONNTRACK.entries)
             }
             name if name == IPCACHE.name => self.prefixes,

@@ -13,6 +13,7 @@ use skep_netmodel::{BackendState, Change, Edit, ServiceSpec};
 use super::copies::Copies;
 use super::slots::{Scale, Slots, Weights};
 use super::{encode_row, is_swept};
+use crate::balancing::TableKind;
 use crate::{Full, Plan, Range, Ranges, Tables};
 
 /// The lists that are being edited, by name. Their `ServiceEntry::rows` are empty meanwhile.
@@ -120,7 +121,7 @@ impl Tables {
         let Some(entry) = self
             .services
             .get_mut(&name)
-            .filter(|entry| !entry.is_hashed)
+            .filter(|entry| entry.kind == TableKind::RoundRobin)
         else {
             return;
         };
@@ -232,6 +233,8 @@ impl Tables {
         let swept = gone.filter(|row| is_swept(row, edit.next.options.reset));
         plan.removed_backends
             .extend(swept.map(|row| entry.as_removed(&row)));
+        plan.draining_backends
+            .extend(entry.draining(&edit.next, &list.rows));
 
         let (range, stale) = list.copies.pop(list.rows.len());
         plan.rows.extend(stale.into_iter().map(|at| {

@@ -75,6 +75,35 @@ fn set(spec: ServiceSpec) -> Change {
     Change::Set(Arc::new(spec))
 }
 
+#[test]
+fn the_ports_of_a_service_share_an_affinity_id_that_outlives_the_first() {
+    let port = |service: &str, port: &str, vip, external| {
+        let mut spec = spec(service, vip, None, &active(&[1, 2]));
+        spec.name.port = port.to_owned();
+        spec.name.external = external;
+        spec.options.has_service_affinity = true;
+        spec
+    };
+    let mut tables = Tables::new(LIMITS);
+    let mut ids = |changes: &[Change]| {
+        let plan = tables.plan_changes(changes).unwrap();
+        let frontends = plan.frontends.iter().filter(|(key, _)| key.proto != 0);
+        Vec::from_iter(frontends.map(|(_, frontend)| frontend.affinity_id))
+    };
+
+    let first = port("sip", "b", 1, false);
+    let ports = [
+        first.clone(),
+        port("sip", "b", 2, true),
+        port("sip", "c", 3, false),
+        port("sip", "c", 4, true),
+        port("sips", "b", 5, false),
+    ];
+    assert_eq!(ids(&ports.map(set)), [1, 2, 1, 2, 5]);
+    let replaced = [Change::Remove(first.name), set(port("sip", "a", 6, false))];
+    assert_eq!(ids(&replaced), [1]);
+}
+
 /// The kernel's tables, to which plans are applied.
 #[derive(Default)]
 struct Kernel {

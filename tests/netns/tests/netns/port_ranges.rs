@@ -27,14 +27,14 @@ const RANGE: PortRange = PortRange {
 const PORTS: [u16; 5] = [9_999, 10_000, 12_345, 19_999, 20_000];
 const BALANCER: [&str; 2] = ["203.0.113.10", "2001:db8:9::10"];
 /// A backend on each node, by node and number. The client is pod 0 of node 0.
-const PODS: [(usize, usize); 2] = [(0, 1), (1, 0)];
+pub(crate) const PODS: [(usize, usize); 2] = [(0, 1), (1, 0)];
 
-fn balancer(family: usize) -> IpAddr {
+pub(crate) fn balancer(family: usize) -> IpAddr {
     BALANCER[family].parse().unwrap()
 }
 
 /// Each server's name is its node and its port.
-fn stage() -> (Cluster, Vec<Server>) {
+pub(crate) fn stage() -> (Cluster, Vec<Server>) {
     let cluster = Cluster::new(&Setup {
         pods: 2,
         ..Setup::default()
@@ -64,7 +64,7 @@ fn stage() -> (Cluster, Vec<Server>) {
     (cluster, servers)
 }
 
-fn serve(cluster: &Cluster, pods: &[(usize, usize)], with: impl Fn(&mut ServiceSpec)) {
+pub(crate) fn serve(cluster: &Cluster, pods: &[(usize, usize)], with: impl Fn(&mut ServiceSpec)) {
     let mut changes = Vec::new();
     for family in 0..2 {
         let outside = Frontend {
@@ -92,7 +92,7 @@ fn serve(cluster: &Cluster, pods: &[(usize, usize)], with: impl Fn(&mut ServiceS
 }
 
 /// Runs a check for sockets of a pod and the host, and for packets of a pod and from outside.
-fn on_each_path(cluster: &Cluster, check: impl Fn(&Netns, IpAddr)) {
+pub(crate) fn on_each_path(cluster: &Cluster, check: impl Fn(&Netns, IpAddr)) {
     let node = &cluster.nodes[0];
     let pod = &cluster.pod(0, 0).netns;
     for family in 0..2 {
@@ -104,7 +104,7 @@ fn on_each_path(cluster: &Cluster, check: impl Fn(&Netns, IpAddr)) {
 }
 
 /// The servers that answer by TCP and by UDP.
-fn names(client: &Netns, ip: IpAddr, port: u16) -> [String; 2] {
+pub(crate) fn names(client: &Netns, ip: IpAddr, port: u16) -> [String; 2] {
     // A reused port would continue an earlier flow, with its backend.
     static NEXT_PORT: AtomicU16 = AtomicU16::new(21_000);
     let own_port = NEXT_PORT.fetch_add(1, Ordering::Relaxed);

@@ -9,13 +9,13 @@ mod caller;
 use skep_abi::PROTO_ICMP;
 use skep_abi::{
     ConfigFlags, CtCache, CtEntryFlags, CtKind, CtStatusFlags, CtTransport, FlowVerdict, Metric,
-    PROTO_ICMPV6, PROTO_TCP, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, RemoteFlags, SvcFlags,
-    SvcKey,
+    PROTO_ICMPV6, PROTO_TCP, PROTO_UDP, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, RemoteFlags,
+    SvcFlags, SvcKey,
 };
 use skep_global::global;
 use skep_logic::{
-    Client, Decision, FrontendTables as _, ON_LINK_HOPS, Part, Tables as _, Transport, copy,
-    copy_reversed, is_in_place, is_service_address,
+    Client, Decision, FrontendTables as _, History, ON_LINK_HOPS, Part, Tables as _, Transport,
+    copy, copy_reversed, decide_first_datagram, has_sessions, is_in_place, is_service_address,
 };
 
 use self::caller::{decide_packet, recall_backend, screen_external, screen_missing};
@@ -26,12 +26,15 @@ use crate::maps::{ENDPOINTS, SealedMap as _, config};
 use crate::nexthop::{DSR_HOPS, find_source, find_via};
 use crate::observe::event::report_packet;
 use crate::observe::stats::{FLOW, REFUSED, add_stat};
+use crate::observe::traffic::choose_metering;
 use crate::pipeline::classify;
 use crate::pipeline::track::{self, Opener};
 use crate::step::{Step, Stop};
 use crate::table::address::{find_egress, is_host_local, is_pod_ip, remote_flags};
+use crate::table::conntrack::retire_connection;
 use crate::table::inherited::is_inherited;
 use crate::table::service::Services;
+use crate::table::session::{add_to_session, find_called_frontend};
 
 /// Gives a local pod's packet for a Service a connection to a backend, or refuses it. With
 /// `picks_up`, a packet in the middle of a connection gets one too.
@@ -91,7 +94,45 @@ pub fn balance_diverted(packet: impl AnyPacket, cx: &mut Context) -> Step {
     copy(&mut entry.to.src, source);
     entry.flags = CtEntryFlags::SNAT | CtEntryFlags::SLEEPS;
     entry.ifindex = packet.ifindex();
-    track::add(packet, cx, PortPolicy::HOST)
+    track::add(packet, cx, PortPolicy::HOST)?;
+    note_session(cx);
+    Ok(())
+}
+
+/// Whether a local pod's packet may be one that a backend sends first to an external client.
+#[inline(always)]
+pub fn may_be_first_datagram(cx: &Context) -> bool {
+    cx.ip.proto == PROTO_UDP && cx.flow.opens && cx.conn.is(CtKind::NONE)
+}
+
+/// Makes such a datagram the reply of a connection to the Service that its receiver has called
+/// (ADR 376). If it cannot get one, it goes on like any datagram of the pod.
+#[global]
+pub fn adopt_first_datagram(cx: &mut Context) {
+    let ifindex = find_called_frontend(&cx.ip.dst, &cx.ip.src, &mut cx.snat_addr);
+    if ifindex == 0 {
+        return;
+    }
+    copy_reversed(&mut cx.reply_tuple, &cx.flow.tuple);
+    if !decide_first_datagram(&Services, &cx.snat_addr, &mut cx.reply_tuple, &mut cx.query) {
+        return;
+    }
+
+    // The policies have just tracked the flow as one of the pod's own.
+    if !cx.conn.is(CtKind::NONE) {
+        cx.conn.release();
+    }
+    track::prepare(cx, CtKind::SERVICE, Opener::Destination);
+    copy(&mut cx.new.original.dst, &cx.reply_tuple.dst);
+    set_backend(cx);
+    cx.conn.entry.ifindex = ifindex;
+    choose_metering(cx);
+    if track::add_as_is(cx).is_ok() && cx.conn.is(CtKind::SERVICE) && !cx.conn.is_reply() {
+        add_stat(cx.conn.entry.service, FLOW, 0);
+        add_to_session(&cx.reply_tuple, &cx.conn.entry);
+        // The packet needs the entry of the other direction.
+        track::track_packet(cx);
+    }
 }
 
 /// Whether the packet is a router's error about a connection with direct server return, whose
@@ -103,7 +144,7 @@ pub fn is_error_for_other_node(packet: impl AnyPacket, cx: &mut Context) -> bool
         && find_remote_dsr_backend(packet, cx)
 }
 
-/// Whether the Service still admits the packet's client, and lists its backend in the same row.
+/// Whether the Service still admits the packet's client, and its flow keeps its backend and row.
 #[global]
 pub fn is_backend_listed(cx: &mut Context) -> bool {
     cx.query.client = Client::External;
@@ -247,12 +288,34 @@ fn prepare_connection(cx: &mut Context) -> bool {
         return false;
     }
     if !cx.conn.is(CtKind::NONE) {
-        cx.conn.release();
+        leave_backend(cx);
     }
 
     track::prepare(cx, CtKind::SERVICE, Opener::Source);
-    cx.new.cache = CtCache::of_backend(row);
     cx.new.transport = CtTransport::of_socket(cx.sender_cookie);
+    set_backend(cx);
+    classify::destination(cx, Destination::Translated);
+    true
+}
+
+/// Takes the packet's connection from its flow.
+#[inline(always)]
+fn leave_backend(cx: &mut Context) {
+    // The former backend may not have answered all requests yet.
+    let awaits_replies = cx.query.frontend.flags.contains(SvcFlags::MOVES_FLOWS)
+        && cx.query.history != History::New
+        && cx.conn.is(CtKind::SERVICE);
+    if awaits_replies {
+        retire_connection(&cx.flow.tuple, &mut cx.conn);
+    } else {
+        cx.conn.release();
+    }
+}
+
+/// Gives the prepared connection the query's Service and backend.
+#[inline(always)]
+fn set_backend(cx: &mut Context) {
+    cx.new.cache = CtCache::of_backend(cx.query.backend.row);
     let flags = cx.query.frontend.flags;
     if flags.contains(SvcFlags::LEAST_CONNECTIONS) && cx.ip.proto == PROTO_TCP {
         cx.new.status.flags |= CtStatusFlags::COUNTED;
@@ -263,8 +326,6 @@ fn prepare_connection(cx: &mut Context) -> bool {
     entry.to.dst_port = cx.query.backend.port;
     entry.service = cx.query.frontend.service;
     entry.flags = CtEntryFlags::SLEEPS.when(flags.contains(SvcFlags::SLEEPS));
-    classify::destination(cx, Destination::Translated);
-    true
 }
 
 /// Makes sure that the replies of a backend on another host reach an external client: by direct
@@ -307,7 +368,15 @@ fn use_node_address(cx: &mut Context) {
 }
 
 #[inline(always)]
+fn note_session(cx: &Context) {
+    if has_sessions(&cx.query.frontend) {
+        add_to_session(&cx.flow.tuple, &cx.conn.entry);
+    }
+}
+
+#[inline(always)]
 fn note_opened(cx: &mut Context) {
+    note_session(cx);
     // A connection that is picked up was counted before.
     if cx.flow.opens {
         track::note_handshake(cx);

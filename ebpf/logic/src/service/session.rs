@@ -1,0 +1,106 @@
+//! Sessions, which relate the flows between a client and a backend (ADR 376).
+
+use skep_abi::{CtRef, CtRow, CtState, CtTimeouts, Ip, Session, Svc, SvcFlags, Tuple};
+
+use super::backend::{listed, propose_previous};
+use super::{Client, Decision, History, Query, Tables};
+use crate::conntrack::ticks_left;
+use crate::copy;
+
+/// How far a connection of a session is.
+#[repr(u32)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Liveness {
+    /// The connection has expired, or one end has closed it.
+    Ended,
+    /// The backend has not accepted the connection yet.
+    Opening,
+    /// The connection is open. A UDP flow is, until it expires.
+    Open,
+}
+
+/// Whether the connections of a frontend are recorded in `SESSIONS`.
+#[inline(always)]
+pub const fn has_sessions(frontend: &Svc) -> bool {
+    frontend
+        .flags
+        .intersects(SvcFlags::SERVICE_AFFINITY.union(SvcFlags::PORT_RANGE))
+}
+
+/// The liveness of a connection of `client`. `row` is the row that the reference names.
+#[inline(always)]
+pub fn liveness(
+    connection: CtRef,
+    row: &CtRow,
+    client: &Ip,
+    timeouts: &CtTimeouts,
+    now: u32,
+) -> Liveness {
+    let status = row.status;
+    // Serial numbers wrap around, and start again in a new table.
+    let is_same = status.serial == connection.serial && row.original.src == *client;
+    if connection.is_set == 0 || !is_same || ticks_left(status, timeouts, now) < 0 {
+        return Liveness::Ended;
+    }
+
+    match status.state {
+        CtState::SYN_SENT => Liveness::Opening,
+        CtState::SYN_RECV
+        | CtState::UNACKNOWLEDGED
+        | CtState::ONE_WAY
+        | CtState::ESTABLISHED
+        | CtState::UNREPLIED
+        | CtState::REPLIED
+        | CtState::STREAM => Liveness::Open,
+        _ => Liveness::Ended,
+    }
+}
+
+/// Whether a session has an open connection.
+#[inline(always)]
+pub fn is_session_open(session: &Session, liveness: impl Fn(CtRef) -> Liveness) -> bool {
+    let is_open = |connection: &CtRef| liveness(*connection) == Liveness::Open;
+    session.sockets > 0 || session.connections.iter().any(is_open)
+}
+
+/// Adds a connection to a session, in place of one that has ended, or else of the last one. A full
+/// session so has its newest connection, and the long-lived ones, such as FTP's control connection.
+#[inline(always)]
+pub fn join_session(session: &mut Session, new: CtRef, liveness: impl Fn(CtRef) -> Liveness) {
+    let [lasting @ .., last] = &mut session.connections;
+    for slot in lasting {
+        if liveness(*slot) == Liveness::Ended {
+            *slot = new;
+            return;
+        }
+    }
+    *last = new;
+}
+
+/// Decides whether a backend's first datagram to an external client comes from `frontend`, which
+/// that client has called. It does if the Service could send the answer to the same socket.
+///
+/// `answer` is the tuple of that answer, and gets the frontend's address as its destination.
+#[inline(always)]
+pub fn decide_first_datagram<T: Tables>(
+    tables: &T,
+    frontend: &Ip,
+    answer: &mut Tuple,
+    query: &mut Query,
+) -> bool {
+    query.client = Client::External;
+    query.history = History::Known;
+    copy(&mut query.previous.addr, &answer.dst);
+    query.previous.port = answer.dst_port;
+    copy(&mut answer.dst, frontend);
+    if tables.lookup(answer, query) != Decision::Serve {
+        return false;
+    }
+
+    query.previous.row = query.frontend.base;
+    propose_previous(answer, query);
+    let is_listed = tables.keep(query, listed(&query.frontend));
+    // In a range, the backend's row has another port.
+    query.backend.port = answer.dst_port;
+    is_listed
+}

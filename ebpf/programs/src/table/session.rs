@@ -1,0 +1,114 @@
+//! The open connections of each client to each backend (ADR 376).
+
+use aya_ebpf::bindings::BPF_NOEXIST;
+use skep_abi::{CtEntry, CtRef, Ip, Session, SessionKey, Tuple};
+use skep_global::global;
+use skep_logic::{Liveness, copy, is_session_open, join_session, liveness};
+
+use crate::kernel::atomic_add;
+use crate::maps::{CONNTRACK, SESSIONS, config};
+use crate::table::conntrack::now;
+
+/// Whether a client has an open connection to a backend.
+#[global]
+pub fn is_connected_to(client: &Ip, backend: &Ip) -> bool {
+    find(client, backend).is_some_and(|session| is_open(session, client))
+}
+
+/// Copies the frontend that a client has last called, if it has an open connection to the backend.
+/// Returns the interface that leads to the client, or else 0.
+#[global]
+pub fn find_called_frontend(client: &Ip, backend: &Ip, frontend: &mut Ip) -> u32 {
+    let Some(session) = find(client, backend).filter(|session| is_open(session, client)) else {
+        return 0;
+    };
+    copy(frontend, &session.frontend);
+    session.ifindex
+}
+
+/// Adds a tracked connection to its session. `original` is the tuple of the client's packets.
+#[global]
+pub fn add_to_session(original: &Tuple, entry: &CtEntry) {
+    ensure_session(&original.src, &entry.to.dst);
+    join(original, entry);
+}
+
+/// Counts a socket in its session, or no longer.
+#[inline(always)]
+pub fn count_socket(client: &Ip, backend: &Ip, change: i32) {
+    if change > 0 {
+        ensure_session(client, backend);
+    }
+    // The session that counted the socket may have been evicted.
+    if let Some(session) = find(client, backend).filter(|it| change > 0 || it.sockets > 0) {
+        // SAFETY: the pointer is valid for the element.
+        unsafe { atomic_add(&raw mut session.sockets, change) };
+    }
+}
+
+#[global]
+fn ensure_session(client: &Ip, backend: &Ip) {
+    let key = key(client, backend);
+    // In a full table, even an insertion that fails would evict other sessions.
+    if SESSIONS.get_ptr(key).is_none() {
+        let _ = SESSIONS.insert(key, Session::default(), BPF_NOEXIST.into());
+    }
+}
+
+#[global]
+fn join(original: &Tuple, entry: &CtEntry) {
+    let Some(session) = find(&original.src, &entry.to.dst) else {
+        return;
+    };
+    copy(&mut session.frontend, &original.dst);
+    session.ifindex = entry.ifindex;
+
+    let new = CtRef {
+        row: entry.row,
+        serial: entry.serial,
+        is_set: 1,
+    };
+    join_session(session, new, |it| liveness_of(it, &original.src));
+}
+
+/// If two CPUs change a session at once, it may miss one of their connections.
+#[inline(always)]
+fn find<'a>(client: &Ip, backend: &Ip) -> Option<&'a mut Session> {
+    let session = SESSIONS.get_ptr_mut(key(client, backend))?;
+    // SAFETY: an element's memory stays valid, and any bytes are a session.
+    Some(unsafe { &mut *session })
+}
+
+#[inline(always)]
+const fn key(client: &Ip, backend: &Ip) -> SessionKey {
+    SessionKey {
+        client: *client,
+        backend: *backend,
+    }
+}
+
+#[inline(always)]
+fn is_open(session: &Session, client: &Ip) -> bool {
+    is_session_open(session, |it| liveness_of(it, client))
+}
+
+#[inline(always)]
+fn liveness_of(connection: CtRef, client: &Ip) -> Liveness {
+    if connection.is_set == 0 {
+        return Liveness::Ended;
+    }
+    read_liveness(connection.row, connection.serial.into(), client)
+}
+
+#[global]
+fn read_liveness(row: u32, serial: u32, client: &Ip) -> Liveness {
+    let connection = CtRef {
+        row,
+        serial: serial as u16,
+        is_set: 1,
+    };
+    match (CONNTRACK.get(row), config()) {
+        (Some(row), Some(config)) => liveness(connection, row, client, &config.ct_timeouts, now()),
+        _ => Liveness::Ended,
+    }
+}
