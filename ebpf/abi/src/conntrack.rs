@@ -355,34 +355,86 @@ word_union! {
     }
 }
 
-word_union! {
-    /// State of the transport protocol. [`Tuple::proto`] selects the member.
-    pub union CtTransport {
-        /// For TCP: the high half of the client's and the server's last acknowledgment number, with
-        /// the lowest bit set; 0 if it is unknown.
-        acks: [u16; 2] => of_acks, acks_mut;
-        /// For UDP from a pod to a Service: the low half of the cookie of the socket that sent
-        /// last; 0 if it is unknown (ADR 363).
-        socket: u32 => of_socket, socket_mut;
+flags! {
+    /// Flags of [`CtPeer::flags`].
+    pub struct CtPeerFlags: u8 {
+        /// The end has sent a segment. Until then, its numbers follow from those of the other end.
+        const KNOWN = 1 << 0;
+        /// All of its segments were seen, from its SYN on.
+        const EXACT = 1 << 1;
+        /// [`CtPeer::end`] follows a FIN.
+        const FIN = 1 << 2;
+        /// Its last segment was outside the window.
+        const STRAY = 1 << 3;
     }
 }
 
-/// A row of `CONNTRACK`, one cache line.
+/// What one end of a TCP connection has sent.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CtPeer {
+    /// The sequence number after its highest byte. For SCTP, the verification tag of its packets.
+    pub end: u32,
+    /// Its highest acknowledgment number.
+    pub ack: u32,
+    /// Its largest window, before scaling.
+    pub window: u16,
+    /// Its window scale (RFC 7323).
+    pub scale: u8,
+    /// How much of this is known.
+    pub flags: CtPeerFlags,
+}
+
+/// The sequence numbers of a connection, for the client and the server (ADR 372). All zeros mean
+/// that nothing is known.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CtWindows {
+    /// The numbers of accepted segments.
+    pub peers: [CtPeer; 2],
+    /// With [`CtPeerFlags::STRAY`], the sequence number after that segment.
+    pub strays: [u32; 2],
+}
+
+flags! {
+    /// The effect of a packet on its connection. TCP's flags have their usual bits.
+    pub struct SegmentFlags: u8 {
+        /// It closes its direction.
+        const FIN = 1 << 0;
+        /// It is part of a handshake.
+        const SYN = 1 << 1;
+        /// It resets the connection.
+        const RST = 1 << 2;
+        /// It has data, which needs an answer.
+        const DATA = 1 << 3;
+        /// It has an acknowledgment.
+        const ACK = 1 << 4;
+        /// That covers all that the other end has sent.
+        const ACKS_ALL = 1 << 5;
+        /// That includes a FIN.
+        const ACKS_FIN = 1 << 6;
+    }
+}
+
+/// A row of `CONNTRACK`. Packets write only its first 32 bytes, which are in one cache line.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CtRow {
     /// State and age.
     pub status: CtStatus,
-    /// The tuple of the client's packets, before translation.
-    pub original: Tuple,
+    /// For TCP and SCTP: what tells their packets from guessed ones.
+    pub windows: CtWindows,
     /// The cached verdict of the policies; empty if there is none.
     pub verdict: CtVerdict,
     /// The backend's row, or the outgoing interface.
     pub cache: CtCache,
-    /// TCP's acknowledgment numbers, or UDP's socket.
-    pub transport: CtTransport,
+    /// For UDP from a pod to a Service: the low half of the cookie of the socket that sent last; 0
+    /// if it is unknown (ADR 363).
+    pub socket: u32,
     /// Indexes into [`CtCounts::owners`]: a group, such as a namespace, and its member.
     pub owners: [u16; 2],
+    /// The tuple of the client's packets, before translation.
+    pub original: Tuple,
 }
 
 /// Length of the arrays in [`CtCounts`].
@@ -455,10 +507,12 @@ pub struct FragmentPorts {
 layout! {
     Tuple = 40,
     CtEntry = 56,
-    CtRow = 64,
+    CtPeer = 12,
+    CtWindows = 32,
+    CtRow = 96,
     CtCounts = 65_544,
     CtSweep = 20,
-    CtImport = 120,
+    CtImport = 152,
     FragmentKey = 36,
     FragmentPorts = 8,
 }

@@ -133,6 +133,9 @@ pub enum Metric {
     /// A connection that was closed within the last minute was evicted, because the table is nearly
     /// full. Its source port may be reused too early.
     TimeWaitEvicted = 100,
+    /// A segment did not change its connection's state, because its receiver would discard it. It
+    /// was still forwarded.
+    CtOutOfWindow = 110,
 }
 
 impl Metric {
@@ -140,7 +143,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 53] = [
+    pub const ALL: [Self; 54] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -194,6 +197,7 @@ impl Metric {
         Self::KernelDropNotReported,
         Self::Waiting,
         Self::TimeWaitEvicted,
+        Self::CtOutOfWindow,
     ];
 
     /// The name in tables and metrics.
@@ -249,6 +253,7 @@ impl Metric {
             Self::FlowNotKept => "flow_not_kept",
             Self::CtEvicted => "ct_evicted",
             Self::TimeWaitEvicted => "time_wait_evicted",
+            Self::CtOutOfWindow => "ct_out_of_window",
             Self::MapReread => "map_reread",
             Self::KernelDropNotReported => "kernel_drop_not_reported",
             Self::TrafficNotKept => "traffic_not_kept",

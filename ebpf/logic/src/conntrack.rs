@@ -2,18 +2,13 @@
 
 use skep_abi::{
     CtEntryFlags, CtState, CtStatus, CtStatusFlags, CtTimeouts, PROTO_ICMP, PROTO_ICMPV6,
-    PROTO_SCTP, PROTO_TCP, PROTO_UDP,
+    PROTO_SCTP, PROTO_TCP, PROTO_UDP, SegmentFlags,
 };
 
-use crate::flow::{Flow, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN};
+use crate::flow::{Flow, TCP_RST};
 
 /// A UDP flow becomes a stream if it goes on for two seconds after a reply, as in netfilter.
 const STREAM_AFTER_TICKS: i32 = 8;
-/// How far a RST may be from the other end's last acknowledgment, in units of 64 KiB. A real one
-/// that is further ahead is repeated for the acknowledgments that are still on their way.
-const RST_DISTANCE: u16 = 2;
-/// The same for a FIN, which may follow 16 MiB in flight.
-const FIN_DISTANCE: u16 = 256;
 /// A group of owners, and one of its members, may have this many times the rows that are left.
 const SHARES: [i64; 2] = [12, 6];
 
@@ -44,127 +39,100 @@ pub fn first_status(flow: &Flow, is_reply: bool, now: u32) -> CtStatus {
     }
 }
 
-/// The status after a packet. `entry_flags` are those of its direction, and `peer_ack` is the other
-/// end's last acknowledgment. Seeing a packet twice changes nothing.
+/// Whether the usual segment of an established connection leaves its status as it is.
+#[inline(always)]
+pub fn is_settled(status: CtStatus, now: u32) -> bool {
+    let lasting = CtStatusFlags::CHARGED | CtStatusFlags::COUNTED | CtStatusFlags::BY_SERVER;
+    status.seen == now && status.flags.difference(lasting).is_empty()
+}
+
+/// The status after a packet with an effect. `entry_flags` are those of its direction. Seeing a
+/// packet twice changes nothing.
 #[inline(always)]
 pub fn advance(
     old: CtStatus,
-    flow: &Flow,
+    effect: SegmentFlags,
     entry_flags: CtEntryFlags,
-    peer_ack: u16,
     now: u32,
 ) -> CtStatus {
     let is_reply = entry_flags.contains(CtEntryFlags::REPLY);
+    // Any packet may prolong a connection, because the windows may be wrong.
     let mut new = CtStatus { seen: now, ..old };
     new.flags.clear_unanswered(!is_reply);
-    if flow.has_data
+    if effect.contains(SegmentFlags::DATA)
         && now != old.seen
         && old.flags.can_count_unanswered(is_reply)
-        && is_near(flow.seq, peer_ack, RST_DISTANCE)
     {
         new.flags.count_unanswered(is_reply);
     }
+
+    let control = SegmentFlags::SYN | SegmentFlags::FIN | SegmentFlags::RST | SegmentFlags::ACK;
     match old.state {
-        CtState::ESTABLISHED
-            if flow.tcp_flags & (TCP_FIN | TCP_RST) | (old.flags & CtStatusFlags::ENDED).bits()
-                == 0 => {}
         CtState::UNREPLIED if is_reply => new.state = CtState::REPLIED,
         CtState::REPLIED if idle_ticks(old, now) < STREAM_AFTER_TICKS => new.seen = old.seen,
         CtState::REPLIED => new.state = CtState::STREAM,
-        _ if flow.tcp_flags != 0 => {
-            advance_tcp(&mut new, credible_flags(flow, peer_ack), entry_flags);
+        _ if effect.intersects(control) => {
+            // A FIN that came out of order has not counted yet.
+            if effect.contains(SegmentFlags::ACKS_FIN) {
+                close_direction(&mut new, !is_reply);
+            }
+            advance_tcp(&mut new, effect, entry_flags);
         }
         _ => {}
     }
     new
 }
 
-/// A packet's flags without a RST or FIN that its receiver would ignore, so that nobody can end the
-/// connections of others by guessing their ports.
+/// Applies the FIN of the server, or of the client.
 #[inline(always)]
-fn credible_flags(flow: &Flow, peer_ack: u16) -> u8 {
-    let distance = if flow.tcp_flags & TCP_RST == 0 {
-        FIN_DISTANCE
-    } else {
-        RST_DISTANCE
-    };
-    if is_near(flow.seq, peer_ack, distance) {
-        flow.tcp_flags
-    } else {
-        flow.tcp_flags & !(TCP_RST | TCP_FIN)
-    }
-}
-
-#[inline(always)]
-const fn is_near(number: u16, known: u16, ahead: u16) -> bool {
-    known == 0 || number.wrapping_sub(known).wrapping_add(RST_DISTANCE) <= ahead + RST_DISTANCE
-}
-
-/// Records a packet in [`skep_abi::CtTransport::acks`], and returns the other end's number. `None`
-/// for an ACK from a client that has not seen the SYN-ACK, which must not complete the handshake.
-#[inline(always)]
-pub fn note_ack(
-    [client, server]: &mut [u16; 2],
-    state: CtState,
-    flow: &Flow,
-    is_reply: bool,
-) -> Option<u16> {
-    let (own, peer) = if is_reply {
-        (server, client)
-    } else {
-        (client, server)
-    };
-    if flow.tcp_flags & (TCP_ACK | TCP_RST) == TCP_ACK && *own != flow.ack {
-        if state == CtState::SYN_RECV && !is_reply && !is_near(flow.ack, *own, RST_DISTANCE) {
-            return None;
+fn close_direction(status: &mut CtStatus, is_server: bool) {
+    let is_other_end = is_server != status.flags.contains(CtStatusFlags::BY_SERVER);
+    match status.state {
+        CtState::SYN_RECV | CtState::UNACKNOWLEDGED | CtState::ESTABLISHED => {
+            status
+                .flags
+                .remove(CtStatusFlags::BY_SERVER | CtStatusFlags::COUNTED);
+            status.flags |= CtStatusFlags::BY_SERVER.when(is_server);
+            status.state = CtState::FIN_WAIT;
         }
-        *own = flow.ack;
+        CtState::FIN_WAIT | CtState::CLOSE_WAIT if is_other_end => status.state = CtState::LAST_ACK,
+        _ => {}
     }
-    if is_reply && flow.tcp_flags & TCP_SYN != 0 && is_tentative(state) {
-        *peer = flow.seq;
-    }
-    Some(*peer)
 }
 
 #[inline(always)]
-fn advance_tcp(status: &mut CtStatus, tcp_flags: u8, entry_flags: CtEntryFlags) {
+fn advance_tcp(status: &mut CtStatus, effect: SegmentFlags, entry_flags: CtEntryFlags) {
     let is_reply = entry_flags.contains(CtEntryFlags::REPLY);
     let is_one_way = entry_flags.contains(CtEntryFlags::ONE_WAY);
     let is_other_end = is_reply != (status.flags.contains(CtStatusFlags::BY_SERVER));
-    let has = |flag| tcp_flags & flag != 0;
+    let has = |flag| effect.contains(flag);
     status.state = match status.state {
         // A closed connection is not charged, so it must never come back.
         state @ (CtState::CLOSE | CtState::TIME_WAIT) => state,
-        _ if has(TCP_RST) || (status.flags.contains(CtStatusFlags::ENDED) && !is_reply) => {
-            CtState::CLOSE
-        }
-        _ if is_one_way && has(TCP_FIN) => CtState::TIME_WAIT,
-        _ if is_one_way && has(TCP_ACK) => CtState::ONE_WAY,
-        CtState::SYN_SENT if is_reply && has(TCP_SYN) => CtState::SYN_RECV,
-        state @ CtState::SYN_SENT => state,
+        _ if has(SegmentFlags::RST) => CtState::CLOSE,
+        _ if status.flags.contains(CtStatusFlags::ENDED) && !is_reply => CtState::CLOSE,
+        _ if is_one_way && has(SegmentFlags::FIN) => CtState::TIME_WAIT,
+        _ if is_one_way && has(SegmentFlags::ACK) => CtState::ONE_WAY,
+        CtState::SYN_SENT if is_reply && has(SegmentFlags::SYN) => CtState::SYN_RECV,
         state @ CtState::UNACKNOWLEDGED if !is_other_end => state,
-        CtState::SYN_RECV | CtState::UNACKNOWLEDGED | CtState::ESTABLISHED if has(TCP_FIN) => {
-            status.flags.remove(CtStatusFlags::BY_SERVER);
-            status.flags |= CtStatusFlags::BY_SERVER.when(is_reply);
-            CtState::FIN_WAIT
+        _ if has(SegmentFlags::FIN) => {
+            close_direction(status, is_reply);
+            status.state
         }
-        CtState::SYN_RECV if !is_reply && has(TCP_ACK) => CtState::ESTABLISHED,
+        CtState::SYN_RECV if !is_reply && has(SegmentFlags::ACK) => CtState::ESTABLISHED,
         CtState::UNACKNOWLEDGED => CtState::ESTABLISHED,
         // The server has accepted a new connection with the same ports.
-        CtState::FIN_WAIT | CtState::CLOSE_WAIT if is_reply && has(TCP_SYN) => CtState::ESTABLISHED,
-        CtState::FIN_WAIT | CtState::CLOSE_WAIT if is_other_end && has(TCP_FIN) => {
-            CtState::LAST_ACK
+        CtState::FIN_WAIT | CtState::CLOSE_WAIT if is_reply && has(SegmentFlags::SYN) => {
+            CtState::ESTABLISHED
         }
-        CtState::FIN_WAIT if is_other_end => CtState::CLOSE_WAIT,
-        CtState::LAST_ACK if !is_other_end => CtState::TIME_WAIT,
+        CtState::FIN_WAIT if is_other_end && has(SegmentFlags::ACKS_ALL) => CtState::CLOSE_WAIT,
+        CtState::LAST_ACK if !is_other_end && has(SegmentFlags::ACKS_ALL) => CtState::TIME_WAIT,
         state => state,
     };
     if is_closed(status.state) {
         status
             .flags
             .remove(CtStatusFlags::CHARGED | CtStatusFlags::COUNTED);
-    } else if status.state == CtState::FIN_WAIT {
-        status.flags.remove(CtStatusFlags::COUNTED);
     }
 }
 
@@ -230,4 +198,4 @@ pub const fn verdict_stamp(generation: u32, serial: u16) -> u32 {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -13,6 +13,14 @@ pub const TCP_RST: u8 = 0x04;
 /// ACK in TCP's flags.
 pub const TCP_ACK: u8 = 0x10;
 
+/// The largest window scale (RFC 7323, 2.3).
+pub(crate) const SCALE_MAX: u8 = 14;
+/// Bytes of a TCP header without options.
+pub(crate) const TCP_LEN: usize = 20;
+/// Options of a SYN that are searched for the window scale. Common stacks send it among the first
+/// six, with padding.
+const OPTIONS_MAX: usize = 10;
+
 /// Bytes of an ICMP error before the packet that it quotes.
 pub(crate) const ICMP_LEN: usize = 8;
 
@@ -45,12 +53,18 @@ pub struct Flow {
     pub tcp_flags: u8,
     /// Whether the packet may open a connection: a SYN, an INIT, a datagram or an echo request.
     pub opens: bool,
-    /// Whether it is a TCP segment with data.
-    pub has_data: bool,
-    /// TCP's sequence number, in the form of [`skep_abi::CtTransport::acks`]; 0 for others.
-    pub seq: u16,
-    /// The same for its acknowledgment number.
-    pub ack: u16,
+    /// Bytes of TCP's header. Like the next four, it is only set for TCP.
+    pub header_len: u8,
+    /// The window, before scaling.
+    pub window: u16,
+    /// The window scale that a SYN offers, after [`Flow::read_scale`].
+    pub scale: Option<u8>,
+    /// The acknowledgment number.
+    pub ack: u32,
+    /// The sequence number, or SCTP's verification tag.
+    pub seq: u32,
+    /// Bytes of TCP's payload; 0 for others.
+    pub data_len: u32,
     /// The header that an ICMP error quotes, as it was received.
     pub(crate) quoted: IpHeader,
 }
@@ -74,9 +88,7 @@ impl Flow {
         self.tuple.proto = ip.proto;
         self.tcp_flags = 0;
         self.opens = false;
-        self.has_data = false;
-        self.seq = 0;
-        self.ack = 0;
+        self.data_len = 0;
 
         if ip.part == Part::Later {
             return false;
@@ -87,9 +99,11 @@ impl Flow {
                 return false;
             };
             let [offset, flags, ..] = rest.to_ne_bytes();
-            // The lowest bit is set, because 0 means unknown.
-            [self.seq, self.ack] = [seq, ack].map(|number| (u32::from_be(number) >> 16) as u16 | 1);
-            self.has_data = ip.payload_len != u16::from(offset >> 4) * 4;
+            self.seq = u32::from_be(seq);
+            self.ack = u32::from_be(ack);
+            self.window = u32::from_be(rest) as u16;
+            self.header_len = (offset >> 4) * 4;
+            self.set_segment_len(ip.payload_len.into());
             self.set_ports(ports);
             self.set_flags(flags);
             return true;
@@ -104,6 +118,37 @@ impl Flow {
         self.opens
     }
 
+    /// Sets the bytes of a TCP segment with its header. With BIG TCP, the IP header lacks them.
+    #[inline(always)]
+    pub const fn set_segment_len(&mut self, len: u32) {
+        self.data_len = len.saturating_sub(self.header_len as u32);
+    }
+
+    /// Reads the window scale from the options of a SYN.
+    #[inline(always)]
+    pub fn read_scale<P: Packet + ?Sized>(&mut self, packet: &P, ip: &IpHeader) {
+        const END: u8 = 0;
+        const PADDING: u8 = 1;
+        const WINDOW_SCALE: u8 = 3;
+        let mut at = TCP_LEN;
+        self.scale = None;
+        for _ in 0..OPTIONS_MAX {
+            // The option has three bytes, and may end the packet, so the word begins before it.
+            let is_inside = at + 3 <= usize::from(self.header_len);
+            let Some([word]) = packet.words(ip.l4 + at - 1).filter(|_| is_inside) else {
+                return;
+            };
+            match word.to_ne_bytes() {
+                [_, END, ..] => return,
+                [_, PADDING, ..] => at += 1,
+                [_, WINDOW_SCALE, _, scale] => return self.scale = Some(scale.min(SCALE_MAX)),
+                [_, _, len, _] => at += usize::from(len),
+            }
+        }
+        // Too large a window does less harm than too small a one.
+        self.scale = Some(SCALE_MAX);
+    }
+
     /// Reads the header of SCTP or ICMP.
     #[inline(always)]
     pub fn read_uncommon<P: Packet + ?Sized>(&mut self, packet: &P, ip: &IpHeader) {
@@ -112,7 +157,8 @@ impl Flow {
             _ if ip.part == Part::Later => Some(Transport::Fragment),
             // `read` has failed on it, so the header is cut short.
             PROTO_TCP | PROTO_UDP => None,
-            PROTO_SCTP => packet.words(ip.l4).map(|[ports, _, _, chunk]| {
+            PROTO_SCTP => packet.words(ip.l4).map(|[ports, tag, _, chunk]| {
+                self.seq = tag;
                 self.set_ports(ports);
                 self.set_flags(flags_of_chunk(chunk.to_ne_bytes()[0]));
                 Transport::Ports

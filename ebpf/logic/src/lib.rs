@@ -20,12 +20,13 @@ mod rewrite;
 mod sctp;
 mod service;
 mod watch;
+mod window;
 
 use skep_abi::Tuple;
 
 pub use attempt::{attempt_slot, note_answer, note_attempt};
 pub use conntrack::{
-    advance, exhausted_owner, first_status, is_closed, is_reopenable, is_tentative, note_ack,
+    advance, exhausted_owner, first_status, is_closed, is_reopenable, is_settled, is_tentative,
     ticks_left, verdict_stamp,
 };
 pub use flow::{Flow, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN, Transport};
@@ -51,6 +52,7 @@ pub use service::{
     store_affinity, usable,
 };
 pub use watch::{is_wanted, latency_bucket};
+pub use window::{believe, track_segment, track_usual};
 
 // Headers are handled as little-endian words, and the programs are built for such CPUs only.
 const _: () = assert!(cfg!(target_endian = "little"));

@@ -2,10 +2,9 @@
 
 use skep_abi::{PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
 
-use crate::flow::{ICMP_LEN, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN};
+use crate::flow::{ICMP_LEN, TCP_ACK, TCP_FIN, TCP_LEN, TCP_RST, TCP_SYN};
 use crate::packet::{ETH_LEN, IpHeader, Malformed, Packet, Part, V4_LEN, V6_LEN};
 
-const TCP_LEN: usize = 20;
 /// Bytes of the rejected packet that an error quotes: the IP header and 8 more.
 const V4_QUOTE: usize = V4_LEN + 8;
 const V6_QUOTE: usize = V6_LEN + 8;

@@ -61,7 +61,7 @@ pub struct NetworkSettings {
     #[arg(long, value_name = "CONNECTIONS", value_parser = clap::value_parser!(u32).range(64..=1 << 24))]
     pub conntrack_max: Option<u32>,
     /// Idle timeouts of tracked connections [default: tcp-syn-sent=2m, tcp-syn-recv=1m,
-    /// tcp-established=120h, tcp-unacknowledged=5m, tcp-fin-wait=2m, tcp-close-wait=1h,
+    /// tcp-established=120h, tcp-unacknowledged=5m, tcp-fin-wait=2m, tcp-close-wait=5m,
     /// tcp-last-ack=30s, tcp-time-wait=2m, tcp-close=10s, udp=30s, udp-stream=2m, icmp=30s,
     /// generic=10m].
     #[arg(long, value_name = "STATE=DURATION,...", value_parser = conntrack_timeouts)]

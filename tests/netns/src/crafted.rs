@@ -65,19 +65,20 @@ impl Crafted {
     }
 }
 
-/// With the letter `?`, the sequence number is a guess.
+/// Both ends begin at 0, and send no data. The digit `2` is for a segment after a FIN. With `?`,
+/// the sequence number is far from the window, and with `+` it is within it, but not the next.
 fn frame([src, dst]: [[u8; 6]; 2], from: SocketAddr, to: SocketAddr, tcp: &str) -> Vec<u8> {
     let (IpAddr::V4(source), IpAddr::V4(destination)) = (from.ip(), to.ip()) else {
         panic!("only IPv4 is crafted")
     };
     let ip = PacketBuilder::ethernet2(src, dst).ipv4(source.octets(), destination.octets(), 64);
     let mut frame = Vec::new();
-    let mut header = TcpHeader::new(
-        from.port(),
-        to.port(),
-        u32::from(tcp.contains('?')) << 30,
-        1_000,
-    );
+    let next = if tcp.contains('2') { 2 } else { 1 };
+    let seq = next - u32::from(tcp.contains('S'))
+        + (u32::from(tcp.contains('?')) << 30)
+        + 100 * u32::from(tcp.contains('+'));
+    let mut header = TcpHeader::new(from.port(), to.port(), seq, 1_000);
+    header.acknowledgment_number = next;
     [header.syn, header.ack, header.fin, header.rst] =
         ['S', 'A', 'F', 'R'].map(|flag| tcp.contains(flag));
     let written = if tcp.is_empty() {

@@ -2,11 +2,13 @@ use proptest::prelude::*;
 use skep_abi::{CONNTRACK, Map as _, Tuple};
 
 use super::*;
+use crate::flow::{TCP_ACK, TCP_FIN, TCP_SYN};
+use crate::window::believe;
 
 const NO_FLAGS: CtEntryFlags = CtEntryFlags::empty();
 
 /// A packet by letters: `>` from the client or `<` from the server, TCP's flags, and `D` for data.
-fn packet(proto: u8, text: &str) -> (Flow, CtEntryFlags) {
+pub(crate) fn packet(proto: u8, text: &str) -> (Flow, CtEntryFlags) {
     let flags = [
         ('S', TCP_SYN),
         ('A', TCP_ACK),
@@ -23,13 +25,13 @@ fn packet(proto: u8, text: &str) -> (Flow, CtEntryFlags) {
         ..Tuple::default()
     };
     let opens = tcp_flags == TCP_SYN;
-    let has_data = text.contains('D');
+    let data_len = text.contains('D').into();
     (
         Flow {
             tuple,
             tcp_flags,
             opens,
-            has_data,
+            data_len,
             ..Flow::default()
         },
         CtEntryFlags::REPLY.when(text.starts_with('<')),
@@ -46,9 +48,9 @@ fn after(proto: u8, entry_flags: CtEntryFlags, packets: &str) -> CtStatus {
     packets
         .zip(1..)
         .fold(first, |status, ((flow, direction), now)| {
-            let once = advance(status, &flow, direction | entry_flags, 0, now);
+            let once = advance(status, believe(&flow), direction | entry_flags, now);
             assert_eq!(
-                advance(once, &flow, direction | entry_flags, 0, now),
+                advance(once, believe(&flow), direction | entry_flags, now),
                 once,
                 "two hooks may see a packet"
             );
@@ -123,49 +125,6 @@ fn a_timeout_survives_the_wrap_of_the_clock() {
 }
 
 #[test]
-fn a_rst_or_fin_far_from_the_window_changes_nothing() {
-    let open = after(PROTO_TCP, NO_FLAGS, ">S <SA >A");
-    for (text, seq, ends) in [
-        (">R", 0xffff, true),
-        (">R", 1, true),
-        (">R", 9, false),
-        (">FA", 99, true),
-        (">FA", 999, false),
-    ] {
-        let status = advance(
-            open,
-            &Flow {
-                seq,
-                ..packet(PROTO_TCP, text).0
-            },
-            NO_FLAGS,
-            0xffff,
-            3,
-        );
-        assert_eq!(status.state != CtState::ESTABLISHED, ends, "{text} {seq}");
-    }
-}
-
-#[test]
-fn guessed_numbers_neither_complete_a_handshake_nor_shorten_a_timeout() {
-    let with = |text, seq, ack| Flow {
-        seq,
-        ack,
-        ..packet(PROTO_TCP, text).0
-    };
-    let mut acks = [0; 2];
-    note_ack(&mut acks, CtState::SYN_SENT, &with("<SA", 501, 7), true);
-    let answers =
-        [9, 9, 501].map(|ack| note_ack(&mut acks, CtState::SYN_RECV, &with(">A", 7, ack), false));
-    assert_eq!(answers, [None, None, Some(7)]);
-    let open = after(PROTO_TCP, NO_FLAGS, ">S <SA >A");
-    assert_eq!(
-        advance(open, &with(">DA", 99, 501), NO_FLAGS, 7, 9).flags,
-        open.flags
-    );
-}
-
-#[test]
 fn one_pod_has_200_000_connections_and_its_namespace_leaves_room_for_others() {
     let rows = CONNTRACK::SPEC.entries;
     assert_eq!(exhausted_owner([200_000; 2], 200_000, rows), None);
@@ -179,8 +138,8 @@ proptest! {
     fn exactly_the_connections_that_are_not_closed_are_charged(packets: [(u8, bool); 12]) {
         let mut status = after(PROTO_TCP, NO_FLAGS, ">S");
         for (now, (tcp_flags, is_reply)) in (0..).zip(packets) {
-            let flow = Flow { tcp_flags, has_data: true, ..Flow::default() };
-            status = advance(status, &flow, CtEntryFlags::REPLY.when(is_reply), 0, now);
+            let flow = Flow { tcp_flags, data_len: 1, ..Flow::default() };
+            status = advance(status, believe(&flow), CtEntryFlags::REPLY.when(is_reply), now);
             prop_assert_eq!(!status.flags.contains(CtStatusFlags::CHARGED), is_closed(status.state));
         }
     }

@@ -44,6 +44,22 @@ fn only_a_bare_syn_an_init_or_a_datagram_opens() {
 }
 
 #[test]
+fn the_window_scale_is_found_among_the_options_of_a_syn() {
+    let scale = |options: &[u8], data: &[u8]| {
+        let mut segment = [&[0; TCP_LEN], options, data].concat();
+        segment[12] = ((TCP_LEN + options.len()) as u8 / 4) << 4;
+        let bytes = frame(PROTO_TCP, 0, &segment);
+        let mut syn = flow(&bytes);
+        syn.read_scale(&*bytes, &IpHeader::parse(&bytes).unwrap().unwrap());
+        syn.scale
+    };
+    assert_eq!(scale(&[2, 4, 3, 3, 1, 3, 3, 7], &[]), Some(7));
+    assert_eq!(scale(&[3, 3, 99, 0], &[]), Some(SCALE_MAX));
+    assert_eq!(scale(&[0, 3, 3, 7], &[]), None);
+    assert_eq!(scale(&[2, 4, 5, 0], &[3, 3, 7, 0]), None);
+}
+
+#[test]
 fn an_echo_has_its_identifier_at_the_end_that_asked() {
     let echo = |kind| [kind, 0, 0, 0, 0, 7, 0, 1];
     let four = [8, 0].map(|kind| flow(&frame(PROTO_ICMP, 0, &echo(kind))));

@@ -1,11 +1,14 @@
 //! Programs that the daemon runs with `BPF_PROG_TEST_RUN`, so that only one implementation changes
 //! the connection table. Their input follows an empty Ethernet header.
 
+use core::mem::offset_of;
+use core::slice::from_raw_parts_mut;
+
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use skep_abi::{CT_SWEEP_ROWS, CtImport, CtKind, CtSweep, RemoteFlags};
+use skep_abi::{CT_SWEEP_ROWS, CtImport, CtKind, CtSweep, Plain, RemoteFlags};
 use skep_global::global;
-use skep_logic::{ETH_LEN, copy};
+use skep_logic::{ETH_LEN, Packet as _};
 
 use crate::context::{Context, Destination, MAINTENANCE_ROW};
 use crate::kernel::skb::Skb;
@@ -71,10 +74,15 @@ fn ct_import(ctx: TcContext) -> i32 {
 
 #[global]
 fn read_import(skb: Skb, cx: &mut Context) -> bool {
-    let Ok(CtImport { row, entry }) = skb.ctx().load(ETH_LEN) else {
-        return false;
-    };
-    copy(&mut cx.new, &row);
-    copy(&mut cx.conn.entry, &entry);
-    true
+    let row_at = ETH_LEN + offset_of!(CtImport, row);
+    let entry_at = ETH_LEN + offset_of!(CtImport, entry);
+    read_into(skb, row_at, &mut cx.new) && read_into(skb, entry_at, &mut cx.conn.entry)
+}
+
+/// Reads a value without a copy on the stack.
+#[inline(always)]
+fn read_into<T: Plain>(skb: Skb, offset: usize, value: &mut T) -> bool {
+    // SAFETY: the slice covers the value, for which any bytes are valid.
+    let bytes = unsafe { from_raw_parts_mut(core::ptr::from_mut(value).cast(), size_of::<T>()) };
+    skb.read(offset, bytes)
 }

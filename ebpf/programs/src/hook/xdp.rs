@@ -16,7 +16,7 @@ use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::tunnel::tunnel_port;
 use crate::maps::count_bytes;
 use crate::pipeline::translate::{self, service};
-use crate::pipeline::{classify, track};
+use crate::pipeline::{classify, parse, track};
 use crate::table::conntrack::{find_connection, now, update_connection};
 
 /// The first packet in each 2³ ticks is left to tc.
@@ -45,6 +45,9 @@ fn test_xdp_open(ctx: XdpContext) -> u32 {
             return false;
         }
 
+        if cx.flow.is_syn() {
+            parse::parse_options(frame, &cx.ip, &mut cx.flow);
+        }
         track::track_packet(cx);
         service::balance_external(frame, cx).is_ok() && turns_around(frame, cx)
     })

@@ -32,10 +32,8 @@ pub fn choose_metering(cx: &mut Context) {
 /// Counts the payload of a packet that is being translated, which happens once on a node.
 #[global]
 pub fn meter_packet(packet: impl AnyPacket, cx: &Context) {
-    let header_len = if cx.flow.has_data {
-        packet
-            .words(cx.ip.l4 + 12)
-            .map_or(0, |[word]| (word & 0xf0) >> 2)
+    let header_len = if cx.flow.data_len != 0 {
+        cx.flow.header_len.into()
     } else if cx.ip.part == Part::Later {
         0
     } else if cx.ip.proto != PROTO_TCP && cx.flow.transport != Transport::Error {

@@ -1,10 +1,11 @@
 //! Stage 1: reads the headers.
 
-use skep_abi::Metric;
+use skep_abi::{Metric, PROTO_TCP};
 use skep_global::global;
-use skep_logic::{Flow, IpHeader, Part, Transport};
+use skep_logic::{Flow, IpHeader, Part, TCP_SYN, Transport};
 
 use crate::context::Context;
+use crate::kernel::packet::AnyPacket;
 use crate::kernel::skb::Skb;
 use crate::slow_path::fragment::{is_release, release_fragment, request_release, share_ports};
 use crate::step::{Step, Stop};
@@ -61,8 +62,19 @@ pub fn parse_headers(skb: Skb, ip: &mut IpHeader, flow: &mut Flow) -> Step {
 
     if !flow.read(&skb, ip) {
         parse_uncommon(skb, ip, flow);
+    } else if flow.tcp_flags & TCP_SYN != 0 {
+        parse_options(skb, ip, flow);
+    } else if skb.len() > u16::MAX.into() && ip.proto == PROTO_TCP {
+        // The IP header of BIG TCP has no length.
+        flow.set_segment_len(skb.len().wrapping_sub(ip.l4 as u32));
     }
     Ok(())
+}
+
+/// Reads the options of a SYN.
+#[global]
+pub fn parse_options(packet: impl AnyPacket, ip: &IpHeader, flow: &mut Flow) {
+    flow.read_scale(&packet, ip);
 }
 
 #[global]

@@ -3,7 +3,7 @@
 mod port;
 
 use skep_abi::{
-    CT_COUNTERS, CtEntryFlags, CtKind, CtTransport, CtVerdict, Metric, PROTO_TCP, PROTO_UDP,
+    CT_COUNTERS, CtEntryFlags, CtKind, CtVerdict, CtWindows, Metric, PROTO_TCP, PROTO_UDP,
     RemoteFlags,
 };
 use skep_global::global;
@@ -20,8 +20,8 @@ use crate::step::{Step, drop_if};
 use crate::table::address::remote_flags;
 use crate::table::backend::{answered, attempted, seed};
 use crate::table::conntrack::{
-    Added, abandon, claim, commit, find_connection, find_connection_inline, may_be_tracked, now,
-    reserve, update_connection,
+    Added, abandon, claim, commit, find_connection, find_connection_inline, may_be_tracked,
+    note_segment, now, reserve, update_connection,
 };
 use crate::table::datagram::trace_datagram;
 use crate::table::policy::peer;
@@ -116,7 +116,12 @@ pub fn prepare(cx: &mut Context, kind: CtKind, opener: Opener) {
     }
     cx.new.status = first_status(&cx.flow, is_reply, cx.now);
     cx.new.verdict = CtVerdict::empty();
-    cx.new.transport = CtTransport::default();
+    cx.new.socket = 0;
+    cx.new.windows = CtWindows::default();
+    if cx.flow.tcp_flags != 0 {
+        let state = cx.new.status.state.0;
+        note_segment(&mut cx.new.windows, state, &cx.flow, is_reply);
+    }
 
     let from = if cx.is_from_pod() {
         RemoteFlags::PODS

@@ -6,12 +6,13 @@
 use aya_ebpf::bindings::BPF_NOEXIST;
 use skep_abi::{
     BackendKey, CT_COUNTERS, CT_TICK_BITS, CtEntry, CtEntryFlags, CtKind, CtRow, CtState, CtStatus,
-    CtStatusFlags, CtVerdict, Ip, Metric, PROTO_TCP, Tuple, ZONE_NODE, ZONE_RETIRED,
+    CtStatusFlags, CtVerdict, CtWindows, Ip, Metric, PROTO_TCP, SegmentFlags, Tuple, ZONE_NODE,
+ZONE_RETIRED,
 };
 use skep_global::global;
 use skep_logic::{
-    Flow, ReuseCost, advance, copy, exhausted_owner, is_closed, is_tentative, note_ack, ticks_left,
-    verdict_stamp,
+    Flow, ReuseCost, TCP_SYN, advance, believe, copy, exhausted_owner, is_closed, is_settled,
+    is_tentative, ticks_left, track_segment, track_usual, verdict_stamp,
 };
 
 use crate::kernel::{atomic_add, coarse_ns, compare_and_swap, random};
@@ -80,7 +81,7 @@ impl Row {
     #[inline(always)]
     fn with<T>(self, access: impl FnOnce(&mut CtRow) -> T) -> T {
         // SAFETY: the pointer is valid for the row. The tuple and the owners change only while it
-        // is busy; each other field is a hint of one word.
+        // is busy. Each other field is a hint of one word, or of words that later packets correct.
         access(unsafe { &mut *self.0 })
     }
 }
@@ -211,20 +212,56 @@ pub fn find_connection_inline(key: &Tuple, found: &mut Connection, now: u32) -> 
     false
 }
 
-/// Updates a connection for its packet. Most packets write nothing.
+/// Updates a connection for its packet. Most packets change only their sender's numbers.
 #[global]
 pub fn update_connection(conn: &mut Connection, flow: &Flow, now: u32) {
     const ATTEMPTS: u32 = 3;
+    let Some(row) = Row::at(conn.entry.row) else {
+        return;
+    };
+    let status = conn.status;
+    let is_usual = status.state == CtState::ESTABLISHED
+        && flow.tuple.proto == PROTO_TCP
+        && row.with(|row| track_usual(&mut row.windows, flow, conn.is_reply()));
+    if is_usual && is_settled(status, now) {
+        return;
+    }
+
+    let is_segment = flow.tcp_flags != 0 || flow.data_len != 0;
+    let has_windows = is_segment && !conn.has(CtEntryFlags::ONE_WAY) && !is_closed(status.state);
+    let effect = if has_windows && !is_usual {
+        let state = status.state.0;
+        row.with(|row| note_segment(&mut row.windows, state, flow, conn.is_reply()))
+    } else {
+        believe(flow)
+    };
     for _ in 0..ATTEMPTS {
-        if try_update(conn, flow, now) {
+        if try_update(conn, flow, effect, now) {
             return;
         }
     }
 }
 
+/// Records a TCP segment or an SCTP packet in the windows of a connection, whose state has this
+/// number. Returns its effect.
+#[global]
+pub fn note_segment(
+    windows: &mut CtWindows,
+    state: u8,
+    flow: &Flow,
+    is_reply: bool,
+) -> SegmentFlags {
+    let effect = track_segment(windows, CtState(state), flow, is_reply);
+    // SYNs are often repeated.
+    if effect.is_empty() && flow.tcp_flags & TCP_SYN == 0 {
+        count(Metric::CtOutOfWindow);
+    }
+    effect
+}
+
 /// `false` if another CPU has changed the status meanwhile.
 #[global]
-fn try_update(conn: &mut Connection, flow: &Flow, now: u32) -> bool {
+fn try_update(conn: &mut Connection, flow: &Flow, effect: SegmentFlags, now: u32) -> bool {
     let Some(row) = Row::at(conn.entry.row) else {
         return true;
     };
@@ -232,13 +269,8 @@ fn try_update(conn: &mut Connection, flow: &Flow, now: u32) -> bool {
     if old.serial != conn.entry.serial || old.state.0 <= CtState::DELETED.0 {
         return true;
     }
-    let Some(peer_ack) =
-        row.with(|row| note_ack(row.transport.acks_mut(), old.state, flow, conn.is_reply()))
-    else {
-        return true;
-    };
     let owners = row.with(|row| row.owners);
-    let new = advance(old, flow, conn.entry.flags, peer_ack, now);
+    let new = advance(old, effect, conn.entry.flags, now);
     if new.to_bits() != old.to_bits() && !row.swap(old, new) {
         return false;
     }
@@ -431,7 +463,8 @@ fn take_row(number: u32, new: &CtRow, conn: &mut Connection, generation: u32) ->
         row.original.set(&new.original);
         row.verdict = verdict;
         row.cache = new.cache;
-        row.transport = new.transport;
+        copy(&mut row.windows, &new.windows);
+        row.socket = new.socket;
         row.owners = new.owners;
     });
     account(&conn.entry, new.status.flags, 1);

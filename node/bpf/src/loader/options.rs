@@ -58,7 +58,7 @@ pub struct Options {
 }
 
 /// Each timeout's name in netfilter, its states, and its default in seconds. `tcp-close-wait` is
-/// that of kube-proxy, because netfilter's minute breaks half-closed connections.
+/// longer than netfilter's minute, which breaks clients that wait for an answer after their FIN.
 const TIMEOUTS: [(&str, &[CtState], u64); 13] = [
     ("tcp-syn-sent", &[CtState::SYN_SENT], 120),
     ("tcp-syn-recv", &[CtState::SYN_RECV], 60),
@@ -69,7 +69,7 @@ const TIMEOUTS: [(&str, &[CtState], u64); 13] = [
     ),
     ("tcp-unacknowledged", &[CtState::UNACKNOWLEDGED], 300),
     ("tcp-fin-wait", &[CtState::FIN_WAIT], 120),
-    ("tcp-close-wait", &[CtState::CLOSE_WAIT], 3_600),
+    ("tcp-close-wait", &[CtState::CLOSE_WAIT], 300),
     ("tcp-last-ack", &[CtState::LAST_ACK], 30),
     ("tcp-time-wait", &[CtState::TIME_WAIT], 120),
     ("tcp-close", &[CtState::CLOSE], 10),
@@ -290,7 +290,7 @@ impl Sizes {
     }
 }
 
-/// The default size of the connection table. Full, it takes about 450 bytes for each connection.
+/// The default size of the connection table. Full, it takes about 480 bytes for each connection.
 fn connections_for(memory_bytes: u64) -> u32 {
     match memory_bytes >> 30 {
         0..2 => CONNTRACK.entries / 4,

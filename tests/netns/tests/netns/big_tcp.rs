@@ -148,6 +148,7 @@ fn forwards_and_translates(routing: RoutingMode, family: usize) {
     );
 
     for metric in [
+        Metric::CtOutOfWindow,
         Metric::DropMalformed,
         Metric::DropNoRoute,
         Metric::Rejected,

@@ -1,7 +1,8 @@
 //! The connection table over time, and when it is full (ADR 327).
 
 use std::collections::BTreeSet;
-use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use serde_json::json;
@@ -13,6 +14,7 @@ use skep_netns::{
     call_often, datagrams_at, forget_flows, there_and_back,
 };
 use skep_testkit::wait_until;
+use socket2::SockRef;
 
 use crate::per_packet::{PORT, serve, vip};
 use crate::policy::set_policy;
@@ -155,7 +157,7 @@ fn completed_handshakes_from_outside_fill_only_their_share() {
     idle.push(call(&cluster.pod(0, 0).netns, OUTSIDE).unwrap().2);
     all_work(&mut idle);
 
-    assert!((1..=20).all(|port| play(&cluster, port, "FA <FA A")));
+    assert!((1..=20).all(|port| play(&cluster, port, "FA <FA A2")));
     call_at(&cluster.outside, node_port(&cluster, 0)).unwrap();
 }
 
@@ -278,18 +280,78 @@ fn ports_that_were_used_before_reach_a_new_backend() {
 }
 
 #[test]
-fn a_guessed_rst_or_syn_leaves_a_connection_established() {
+fn segments_that_their_receiver_discards_leave_a_connection_established() {
     let cluster = cluster(|_| {});
-    for (packets, state) in [
-        ("S <SA A", "established"),
-        ("R? FA? A? R? S?", "established"),
-        ("R", "close"),
-    ] {
+    let node = &cluster.nodes[0];
+    let state = || {
+        let rows = connections(node, &format!("{OUTSIDE}:40000"));
+        (rows[0].state, rows[0].after[1].ip())
+    };
+    let server = cluster.pod(0, 2).addresses[0];
+    assert!(play(&cluster, 40_000, "S <SA A"));
+
+    // The backend keeps its connections, and a new one would go to another.
+    serve(&cluster, |family| {
+        vec![backend(cluster.pod(0, 1).addresses[family], POD_PORT)]
+    });
+    for packets in ["R? FA? A? R?", "R+ <R+ A+ R+", "F FA2", "S S?", "FA+ <A"] {
         assert!(play(&cluster, 40_000, packets));
-        assert_eq!(
-            connections(&cluster.nodes[0], &format!("{OUTSIDE}:40000"))[0].state,
-            state
-        );
+        assert_eq!(state(), ("established", server), "{packets}");
+    }
+    assert_eq!(node.counter(Metric::CtOutOfWindow), 9);
+
+    node.datapath().sync_services([]).unwrap();
+    assert!(play(&cluster, 40_000, "S? R"));
+    assert_eq!(state(), ("close", server));
+}
+
+#[test]
+fn a_half_closed_connection_expires_within_minutes() {
+    let cluster = cluster(|_| {});
+    assert!(play(&cluster, 40_000, "S <SA A FA <A2"));
+    let rows = connections(&cluster.nodes[0], &format!("{OUTSIDE}:40000"));
+    assert_eq!(rows[0].state, "close-wait");
+    assert!(rows[0].expires_s <= 301, "{}", rows[0].expires_s);
+}
+
+#[test]
+fn aborted_transfers_leave_no_open_connection() {
+    const TRANSFERS: usize = 24;
+    let cluster = cluster(|_| {});
+    let node = &cluster.nodes[0];
+    let server = cluster.pod(0, 2);
+    serve(&cluster, |family| {
+        vec![backend(server.addresses[family], PORT)]
+    });
+    let listen = || TcpListener::bind(("::", PORT)).unwrap();
+    let listener = server.netns.enter(listen).unwrap();
+
+    let block = vec![0; 4 << 20];
+    for number in 0..TRANSFERS {
+        let connect = || TcpStream::connect(node_port(&cluster, number % 2)).unwrap();
+        let mut ends = [
+            cluster.outside.enter(connect).unwrap(),
+            listener.accept().unwrap().0,
+        ];
+        ends.rotate_left(number / 2 % 2);
+        let [mut writer, mut reader] = ends;
+
+        // Windows grow with a first block. The second is not read, and mostly not acknowledged.
+        std::thread::scope(|scope| {
+            scope.spawn(|| writer.write_all(&block).unwrap());
+            reader.read_exact(&mut block.clone()).unwrap();
+        });
+        writer.set_nonblocking(true).unwrap();
+        let _ = writer.write(&block);
+        let aborting = if number / 4 % 2 == 0 { writer } else { reader };
+        SockRef::from(&aborting)
+            .set_linger(Some(Duration::ZERO))
+            .unwrap();
+        drop(aborting);
+
+        let kernel = node.datapath().inspect();
+        let is_closed = || Ok(kernel.connection_counts()?.open == 0);
+        wait_until("the entry to close", Duration::from_secs(20), is_closed).unwrap();
     }
 }
 
@@ -447,7 +509,7 @@ fn two_cpus_leave_the_table_and_its_counters_consistent() {
 }
 
 #[test]
-fn the_maps_take_50_mib_at_first_and_hold_200_000_connections() {
+fn the_maps_take_58_mib_at_first_and_hold_200_000_connections() {
     let cluster = cluster(|options| {
         options.sizes.connections = CONNTRACK.entries;
         options.timeouts = options
@@ -468,7 +530,7 @@ fn the_maps_take_50_mib_at_first_and_hold_200_000_connections() {
             _ => map.memory_bytes,
         };
         let bytes: u64 = maps.iter().map(size).sum();
-        assert!(bytes <= 50 << 20, "{bytes} bytes in {maps:#?}");
+        assert!(bytes <= 58 << 20, "{bytes} bytes in {maps:#?}");
     }
     let flood = |own_port| {
         let socket = UdpSocket::bind(("0.0.0.0", own_port)).unwrap();

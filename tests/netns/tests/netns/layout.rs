@@ -2,17 +2,20 @@
 
 use std::ffi::CString;
 use std::io::{Error, Read as _, Write as _};
+use std::mem::offset_of;
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use skep_abi::{CONFIG, Config};
+use skep_abi::{CONFIG, Config, CtRow};
 use skep_bpf::Inspector;
 use skep_netmodel::{Change, PolicyState, Protocol, ServiceSpec};
-use skep_netns::{NODE, World, ask_udp, call_tcp, cluster_ip, node_port, service, write_element};
-use skep_testkit::Netns;
+use skep_netns::{
+    NODE, World, ask_udp, call_tcp, cluster_ip, node_port, service, there_and_back, write_element,
+};
+use skep_testkit::{Netns, wait_until};
 
 const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 10), 80);
 const DNS: SocketAddrV4 = SocketAddrV4::new(*VIP.ip(), 53);
@@ -40,7 +43,11 @@ fn bpf(command: i64, attributes: &[u64]) -> Result<u64, Error> {
 
 /// Replaces a pinned map by a copy with longer values, as another version would have it.
 fn lengthen(world: &World, map: &str) {
-    const MORE: usize = 8;
+    convert(world, map, |value| [value, &[7; 8]].concat());
+}
+
+/// Replaces a pinned map by a copy with other values.
+fn convert(world: &World, map: &str, change: fn(&[u8]) -> Vec<u8>) {
     let [create, lookup, update, next_key, pin_map, get, inspect] = [0, 1, 2, 4, 6, 7, 15];
     let pin = world.pin_dir().join("maps").join(map);
     let path = CString::new(pin.to_str().unwrap()).unwrap();
@@ -55,8 +62,9 @@ fn lengthen(world: &World, map: &str) {
     )
     .unwrap();
     let [kind, _, key_size, value_size, entries, flags] = info.map(u64::from);
-    let value_size = value_size as usize + MORE;
-    let longer = bpf(
+    let mut value = vec![0; value_size as usize];
+    let value_size = change(&value).len();
+    let copy = bpf(
         create,
         &[
             kind | key_size << 32,
@@ -66,16 +74,16 @@ fn lengthen(world: &World, map: &str) {
     )
     .unwrap();
     let mut key = vec![0u8; key_size as usize];
-    let mut value = vec![7u8; value_size];
     let mut last = 0;
     while bpf(next_key, &[fd, last, key.as_mut_ptr() as u64]).is_ok() {
         last = key.as_ptr() as u64;
         bpf(lookup, &[fd, last, value.as_mut_ptr() as u64, 0]).unwrap();
-        bpf(update, &[longer, last, value.as_ptr() as u64, 0]).unwrap();
+        let changed = change(&value);
+        bpf(update, &[copy, last, changed.as_ptr() as u64, 0]).unwrap();
     }
     std::fs::remove_file(&pin).unwrap();
-    bpf(pin_map, &[path.as_ptr() as u64, longer]).unwrap();
-    for map in [fd, longer] {
+    bpf(pin_map, &[path.as_ptr() as u64, copy]).unwrap();
+    for map in [fd, copy] {
         // SAFETY: the descriptors are from above, and nothing else owns them.
         unsafe { libc::close(map as i32) };
     }
@@ -207,6 +215,38 @@ fn programs_switch_to_migrated_maps_once_they_are_populated() {
     world.datapath = None;
     world.open().unwrap();
     call_tcp(&world.pods[0].netns, late).unwrap();
+}
+
+#[test]
+fn connections_from_rows_without_windows_go_on_and_close() {
+    let mut world = World::new(1);
+    let backends = world.backends();
+    let outside = service("outside", Protocol::Tcp, &[node_port(30_080)], &backends);
+    let all = [outside];
+    world.datapath().apply_services(&all).unwrap();
+    let to = SocketAddrV4::new(NODE, 30_080);
+    let mut stream = world.outside(|| call_tcp(&world.client, to).unwrap().2);
+
+    // The status, the tuple, and the four words between them.
+    world.datapath = None;
+    convert(&world, "CONNTRACK", |row| {
+        let words = offset_of!(CtRow, verdict)..offset_of!(CtRow, original);
+        [&row[..8], &row[words.end..], &row[words]].concat()
+    });
+    world.open().unwrap();
+    world.adopt_pod(0).unwrap();
+    let datapath = world.datapath();
+    datapath.sync_remotes(&[]).unwrap();
+    datapath.sync_policy(&PolicyState::default()).unwrap();
+    let sync = || datapath.sync_services(all.iter().map(spec)).unwrap();
+    world.node.enter(sync).unwrap();
+
+    let kernel = datapath.inspect();
+    assert_eq!(kernel.connections().unwrap()[0].state, "established");
+    there_and_back(&mut stream, 1 << 20);
+    drop(stream);
+    let is_closed = || Ok(kernel.connections()?[0].state == "time-wait");
+    wait_until("the entry to close", REPLY_TIMEOUT, is_closed).unwrap();
 }
 
 /// Short connections and datagrams of a pod. None may fail.

@@ -8,7 +8,7 @@ mod caller;
 
 use skep_abi::PROTO_ICMP;
 use skep_abi::{
-    ConfigFlags, CtCache, CtEntryFlags, CtKind, CtStatusFlags, CtTransport, FlowVerdict, Metric,
+    ConfigFlags, CtCache, CtEntryFlags, CtKind, CtState, CtStatusFlags, FlowVerdict, Metric,
     PROTO_ICMPV6, PROTO_TCP, PROTO_UDP, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, RemoteFlags,
     SvcFlags, SvcKey,
 };
@@ -287,12 +287,15 @@ fn prepare_connection(cx: &mut Context) -> bool {
         }
         return false;
     }
+    if is_syn_on_open_connection(cx) {
+        return false;
+    }
     if !cx.conn.is(CtKind::NONE) {
         leave_backend(cx);
     }
 
     track::prepare(cx, CtKind::SERVICE, Opener::Source);
-    cx.new.transport = CtTransport::of_socket(cx.sender_cookie);
+    cx.new.socket = cx.sender_cookie;
     set_backend(cx);
     classify::destination(cx, Destination::Translated);
     true
@@ -326,6 +329,13 @@ fn set_backend(cx: &mut Context) {
     entry.to.dst_port = cx.query.backend.port;
     entry.service = cx.query.frontend.service;
     entry.flags = CtEntryFlags::SLEEPS.when(flags.contains(SvcFlags::SLEEPS));
+}
+
+/// Such a SYN may be forged, so the connection keeps its backend. If it is real, the backend
+/// challenges it, and the client's RST ends the entry (RFC 5961, 4.2).
+#[inline(always)]
+fn is_syn_on_open_connection(cx: &Context) -> bool {
+    cx.flow.is_syn() && cx.conn.is(CtKind::SERVICE) && cx.conn.status.state >= CtState::ESTABLISHED
 }
 
 /// Makes sure that the replies of a backend on another host reach an external client: by direct

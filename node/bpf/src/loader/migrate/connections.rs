@@ -1,4 +1,4 @@
-//! Moves connections into a new table: from one of another size, or from the maps `NAT`, `CT` and
+//! Moves connections into a new table: from one of another size or layout, or from the maps `NAT`, `CT` and
 //! `CT_CACHE` of layout versions up to 14.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 
 use skep_abi::{
     Be16, CONFIG, CONNTRACK, CT_INDEX, Config, CtCache, CtEntry, CtEntryFlags, CtImport, CtKind,
-    CtRow, CtState, CtStatus, CtStatusFlags, CtTransport, CtVerdict, Ip, Metric, PROTO_SCTP,
+    CtRow, CtState, CtStatus, CtStatusFlags, CtVerdict, CtWindows, Ip, Metric, PROTO_SCTP,
     PROTO_TCP, PROTO_UDP, Tuple,
 };
 use skep_logic::{is_closed, ticks_left};
@@ -24,6 +24,16 @@ use crate::maps::is_row_of;
 /// The maps that the old programs use, by name.
 #[derive(Debug)]
 pub(super) struct FormerTable(BTreeMap<&'static str, OwnedFd>);
+
+/// A row of `CONNTRACK` in the layout versions 15 to 17, which had no windows.
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+struct ShortRow {
+    status: CtStatus,
+    original: Tuple,
+    verdict: CtVerdict,
+    cache: CtCache,
+}
 
 /// Value of `NAT`. Its key is a [`Tuple`] whose zone is 1 for replies.
 #[repr(C)]
@@ -133,9 +143,9 @@ impl FormerTable {
     /// The connections that had a packet since a tick. A later one replaces an earlier one.
     fn read(&self, since: u32) -> io::Result<Vec<CtImport>> {
         let entries = self.dump::<Tuple, CtEntry>(CT_INDEX.name)?;
-        let rows = self.dump::<u32, CtRow>(CONNTRACK.name)?;
+        let rows = self.rows()?;
         let whole = |(_, entry): (_, CtEntry)| {
-            let mut row = rows.get(entry.row as usize)?.1;
+            let mut row = *rows.get(entry.row as usize)?;
 
             // The new table may not see the SYN-ACK.
             if row.status.state == CtState::SYN_SENT {
@@ -147,7 +157,9 @@ impl FormerTable {
             is_wanted.then_some(CtImport {
                 row: CtRow {
                     verdict: row.verdict & (CtVerdict::ALLOWED | CtVerdict::DENIED),
-                    transport: CtTransport::default(),
+                    // The old programs go on after this copy, so the numbers are picked up anew.
+                    windows: CtWindows::default(),
+                    socket: 0,
                     ..row
                 },
                 entry,
@@ -195,6 +207,27 @@ impl FormerTable {
                 .filter(|connection| connection.row.status.seen >= since),
         );
         Ok(all)
+    }
+
+    /// The rows of `CONNTRACK`, in this version's layout.
+    fn rows(&self) -> io::Result<Vec<CtRow>> {
+        let Some(map) = self.0.get(CONNTRACK.name) else {
+            return Ok(Vec::new());
+        };
+        let info: sys::MapInfo = sys::info(map.as_fd())?;
+        if info.value_size as usize >= size_of::<CtRow>() {
+            let rows = self.dump::<u32, CtRow>(CONNTRACK.name)?;
+            return Ok(rows.into_iter().map(|(_, row)| row).collect());
+        }
+
+        let extend = |(_, row): (u32, ShortRow)| CtRow {
+            status: row.status,
+            original: row.original,
+            verdict: row.verdict,
+            cache: row.cache,
+            ..CtRow::default()
+        };
+        Ok(self.dump(CONNTRACK.name)?.into_iter().map(extend).collect())
     }
 
     /// The elements of a map, as integers that are cut or padded with zeros.

@@ -4,6 +4,7 @@ use skep_abi::{ConfigFlags, CtKind, PROTO_UDP, SvcFlags, Tuple};
 use skep_global::global;
 use skep_logic::{Caller, Client, Decision, History, Query, copy, decide, is_hashed};
 
+use super::is_syn_on_open_connection;
 use crate::context::Context;
 use crate::kernel::packet::AnyPacket;
 use crate::kernel::socket::{NODE_NETNS, socket_state};
@@ -67,7 +68,8 @@ pub(super) fn screen_missing(cx: &mut Context, found: Decision) -> Decision {
     }
 
     // The flow's Service is gone, and its address may have a new owner.
-    if matches!(cx.conn.entry.kind, CtKind::SERVICE | CtKind::DSR) {
+    if matches!(cx.conn.entry.kind, CtKind::SERVICE | CtKind::DSR) && !is_syn_on_open_connection(cx)
+    {
         cx.conn.release();
     }
     Decision::Pass
@@ -154,7 +156,7 @@ fn recall_flow(cx: &mut Context) {
 
     let socket = cx.sender_cookie;
     let replace = |last: &mut u32| *last != socket && core::mem::replace(last, socket) != 0;
-    if socket != 0 && cx.conn.with_row(|row| replace(row.transport.socket_mut())) {
+    if socket != 0 && cx.conn.with_row(|row| replace(&mut row.socket)) {
         cx.query.history = History::OtherSocket;
     }
 }
