@@ -266,10 +266,16 @@ impl CtStatusFlags {
         self.0 &= !(Self::UNANSWERED_MAX << Self::unanswered_shift(is_server));
     }
 
+    /// An end's counter of unanswered ticks.
+    #[inline(always)]
+    pub const fn unanswered(self, is_server: bool) -> u8 {
+        self.0 >> Self::unanswered_shift(is_server) & Self::UNANSWERED_MAX
+    }
+
     /// Whether an end's counter of unanswered ticks is below its maximum.
     #[inline(always)]
     pub const fn can_count_unanswered(self, is_server: bool) -> bool {
-        self.0 >> Self::unanswered_shift(is_server) & Self::UNANSWERED_MAX != Self::UNANSWERED_MAX
+        self.unanswered(is_server) != Self::UNANSWERED_MAX
     }
 
     /// Increments an end's counter of unanswered ticks, which must be below its maximum.

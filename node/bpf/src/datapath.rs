@@ -9,6 +9,7 @@ pub(crate) mod endpoint;
 mod growth;
 pub(crate) mod ids;
 mod open;
+pub(crate) mod orphan;
 pub(crate) mod policy;
 pub(crate) mod pool;
 mod program;

@@ -41,6 +41,7 @@ pub use datapath::announce::{Gateway, Memberships};
 pub use datapath::balance::{Drift, Suspects};
 pub use datapath::debug::DebugLines;
 pub use datapath::endpoint::EndpointSpec;
+pub use datapath::orphan::CheckedOrphans;
 pub use datapath::report::WaitEvent;
 pub use datapath::takeover::Phase;
 pub use datapath::wait::remove_wait_device;

@@ -1,15 +1,17 @@
-//! Removes expired connections and the counters of deleted Services, and reports
-//! a full connection table.
+//! Removes expired connections, those whose backend is gone, and the counters of deleted Services.
+//! Reports a full connection table.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ObjectReference;
-use skep_bpf::{Datapath, Error, Metric};
+use skep_bpf::{CheckedOrphans, Datapath, Error, Metric};
 use skep_informer::{EventType, Recorder};
 use tokio_util::sync::CancellationToken;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// The time in which a backend must answer a probe. The next sweep then sees it as missed.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Listing the counters of all Services costs more, and few are left over.
 const COUNTERS_SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 /// Minimum interval between two reports.
@@ -39,6 +41,7 @@ pub(crate) async fn run(
             counters_swept_at = Instant::now();
         }
         let sweep = move || {
+            reset_orphans(&datapath);
             datapath.sweep_connections(None)?;
             if sweeps_counters {
                 datapath.sweep_deleted_services()?;
@@ -68,6 +71,20 @@ pub(crate) async fn run(
             // The sweep panicked. The supervisor restarts the loop.
             Err(_) => return,
         }
+    }
+}
+
+/// A failure is only logged, so that the sweep still runs.
+fn reset_orphans(datapath: &Datapath) {
+    match datapath.check_orphans(PROBE_TIMEOUT) {
+        Ok(CheckedOrphans { reset: 0, .. }) => {}
+        Ok(CheckedOrphans { reset, .. }) => {
+            tracing::info!(reset, "reset TCP connections whose backend is gone");
+        }
+        Err(error) => tracing::warn!(
+            error = &error as &dyn std::error::Error,
+            "failed to check connections to removed backends; they may stay open"
+        ),
     }
 }
 

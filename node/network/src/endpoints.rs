@@ -52,6 +52,17 @@ impl PodEndpoints {
         }))
     }
 
+    /// Tells the other ends of the connections that a pod has left open. A failure must not keep
+    /// the pod from being removed.
+    fn reset_peers(&self, addresses: &[IpAddr]) {
+        if let Err(error) = self.datapath.reset_peers(addresses) {
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "failed to reset the connections of a removed pod; idle peers are not told"
+            );
+        }
+    }
+
     /// Removes endpoints whose pod ended while no daemon was running.
     ///
     /// # Errors
@@ -67,6 +78,7 @@ impl PodEndpoints {
                 .iter()
                 .any(|attachment| attachment.addresses.contains(&row.address))
             {
+                self.reset_peers(&[row.address]);
                 self.datapath.remove_endpoint(&[row.address])?;
                 self.datapath.detach_pod_interface(row.ifindex)?;
             }
@@ -106,6 +118,8 @@ impl Endpoints for PodEndpoints {
     }
 
     fn detached(&self, attachment: &Attachment) -> Result<()> {
+        self.reset_peers(&attachment.addresses);
+
         // The reverse order of `attached`. The lock is released before the wait for a turn.
         {
             let mut desired = self.desired.lock();

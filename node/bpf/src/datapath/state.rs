@@ -50,6 +50,8 @@ pub(super) struct State {
     pub(super) draining_backends: HashSet<RemovedBackend>,
     /// Whether a UDP service has changed since the last call of [`Datapath::take_udp_changed`].
     pub(super) udp_changed: bool,
+    /// Whether [`Datapath::check_orphans`] has to read the connection table.
+    pub(super) may_have_orphans: bool,
 }
 
 impl State {
@@ -93,6 +95,7 @@ impl State {
             remotes: None,
             removed_backends: HashSet::new(),
             draining_backends: HashSet::new(),
+            may_have_orphans: true,
             // The previous daemon may have left sockets parked.
             udp_changed: true,
         })

@@ -37,20 +37,26 @@ impl Datapath {
     /// The packet has no frame, or its interface is gone.
     pub fn resend(&self, packet: WaitingPacket, is_last: bool) -> Result<(), Error> {
         let mut frame = packet.frame;
-        let mut context = sys::RunContext::default();
         complete_checksum(&mut frame);
-        context[sys::SKB_MARK] = is_last.into();
-        context[sys::SKB_IFINDEX] = packet.ifindex;
-        let programs = Arc::clone(&self.state().programs);
-        sys::test_run(programs.get("wait_resend").as_fd(), &mut frame, &context, 1)
-            .and_then(|(code, _)| {
-                if code == 0 {
-                    Ok(())
-                } else {
-                    Err(io::ErrorKind::NetworkDown.into())
-                }
-            })
+        self.receive(frame, packet.ifindex, is_last)
             .context(|| format!("resend a packet from {}", packet.client))
+    }
+
+    /// Lets a frame arrive at an interface. With `is_last`, it does not wait for a Service.
+    pub(super) fn receive(
+        &self,
+        mut frame: Vec<u8>,
+        ifindex: u32,
+        is_last: bool,
+    ) -> io::Result<()> {
+        let mut context = sys::RunContext::default();
+        context[sys::SKB_MARK] = is_last.into();
+        context[sys::SKB_IFINDEX] = ifindex;
+        let programs = Arc::clone(&self.state().programs);
+        match sys::test_run(programs.get("wait_resend").as_fd(), &mut frame, &context, 1)? {
+            (0, _) => Ok(()),
+            _ => Err(io::ErrorKind::NetworkDown.into()),
+        }
     }
 
     /// Creates or repairs the device and the routes for the host's waiting connections. Call it in

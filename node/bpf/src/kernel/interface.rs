@@ -1,6 +1,9 @@
 //! The interfaces of the calling thread's network namespace.
 
+use std::collections::HashMap;
+
 use nix::sys::socket::SockaddrStorage;
+use skep_abi::Mac;
 
 use crate::error::{Context as _, Error};
 
@@ -31,4 +34,14 @@ pub(crate) fn l3_interfaces() -> Result<Vec<u32>, Error> {
         .filter(|it| it.address.is_none_or(is_l3))
         .filter_map(|it| interface_index(&it.interface_name).ok())
         .collect())
+}
+
+/// The MAC addresses of the interfaces in the calling thread's network namespace, by index.
+pub(crate) fn mac_addresses() -> Result<HashMap<u32, Mac>, Error> {
+    let all = nix::ifaddrs::getifaddrs().context(|| "list interfaces".to_owned())?;
+    let mac = |address: SockaddrStorage| {
+        let own = address.as_link_addr()?;
+        Some((own.ifindex() as u32, own.addr()?))
+    };
+    Ok(all.filter_map(|it| mac(it.address?)).collect())
 }

@@ -21,15 +21,23 @@ impl Inspector {
     /// # Errors
     /// The table cannot be written.
     pub fn delete_connections(&self, connections: &[ConnectionRow]) -> Result<usize, Error> {
-        self.change(connections.iter().map(|one| one.entry), |status| CtStatus {
+        self.delete_entries(connections.iter().map(|one| one.entry))
+    }
+
+    /// As [`Inspector::delete_connections`], by the entries of their clients.
+    pub(crate) fn delete_entries(
+        &self,
+        entries: impl Iterator<Item = CtEntry>,
+    ) -> Result<usize, Error> {
+        self.change(entries, |status| CtStatus {
             state: CtState::DELETED,
             ..status
         })
     }
 
     /// Ends TCP connections to removed backends, for clients whose sockets the hooks do not see.
-    /// Their next packet gets a RST. UDP flows get another backend without this. Returns how many
-    /// were ended.
+    /// Their next packet gets a RST, unless [`crate::Datapath::check_orphans`] sends one first. UDP
+    /// flows get another backend without this. Returns how many were ended.
     ///
     /// # Errors
     /// The table cannot be read or written.

@@ -4,7 +4,7 @@
 //! points the frontends at it. A removed row is filled with the last one, so rows are not sorted.
 //! The table of a weighted list has copies of its own.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
 use skep_abi::{BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, Svc};
@@ -98,6 +98,16 @@ impl Tables {
             self.edit(&name, edit, table, &mut plan);
         }
         Ok(plan)
+    }
+
+    /// The addresses of a service's backends; none if no service has the id.
+    pub fn backend_addresses(&self, id: u32) -> HashSet<Ip> {
+        let Some((name, entry)) = self.services.iter().find(|(_, entry)| entry.id == id) else {
+            return HashSet::new();
+        };
+        let edited = self.lists.by_name.get(name);
+        let rows = edited.map_or(&*entry.rows, |list| &list.rows);
+        rows.iter().map(|row| row.addr).collect()
     }
 
     /// The number of edits that have been planned.

@@ -33,6 +33,7 @@ mod mtu;
 mod netkit;
 mod node_port;
 mod north_south;
+mod orphans;
 mod per_packet;
 mod pods;
 mod policy;

@@ -291,9 +291,14 @@ fn connections_from_outside_end_with_their_backend_where_the_service_asks_for_it
             .end_stale_flows(&node.datapath().take_removed_backends())
             .unwrap();
         assert_eq!(ended, if reset { streams.len() } else { 0 });
+        if reset {
+            // One client sends, and the others are idle.
+            streams[0].write_all(b"ping").unwrap();
+            let check = || node.datapath().check_orphans(std::time::Duration::MAX);
+            node.netns.enter(check).unwrap().unwrap();
+        }
         for mut stream in streams {
             if reset {
-                stream.write_all(b"ping").unwrap();
                 assert_eq!(
                     stream.read(&mut [0; 4]).unwrap_err().kind(),
                     ErrorKind::ConnectionReset
