@@ -6,6 +6,7 @@
 //!
 //! This matrix has single connections on new nodes. [`history`] compares sequences of events.
 
+mod entry;
 mod flow;
 mod history;
 mod peer;
@@ -14,6 +15,7 @@ mod random;
 mod site;
 mod stage;
 mod table;
+mod transfer;
 
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@
 //! backends, `expired` for a server's datagram after the timeout, `readdressed` for one after the
 //! node has lost the flow's address, `inherited` if an earlier pod has had the UDP flow, or else
 //! `live`. It omits what a proxy may choose: the backend among those of a node, and the number of a
-//! changed port.
+//! changed port. For TCP, it ends with a semicolon and the state of the connection's entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
@@ -20,10 +20,12 @@ use nix::unistd::Pid;
 use skep_netns::write_sysctl;
 use socket2::{Domain, Socket, Type};
 
+use super::entry;
 use super::history::{History, words};
 use super::probe::{SILENCE, errno};
 use super::site::{SHORT_TIMEOUT, Site};
 use super::stage::{Host, place};
+use super::transfer::{Fault, await_reset, fill, transfer};
 
 const SERVERS: [&str; 10] = [
     "pod", "mesh", "local", "local2", "remote", "remote2", "outside", "subnet", "storage",
@@ -186,6 +188,8 @@ impl<'a> Player<'a> {
             _ if verb != "send" && is_rerouted(key) && self.unclosed.get(&key) == Some(&true) => {
                 return String::new();
             }
+            // A route with another MTU or none would stall the data for a random time.
+            _ if verb.ends_with("load") && (!is_tcp || is_rerouted(key)) => return String::new(),
             _ if is_tcp && is_open => "live",
             "send" if self.site.listed(key[3]).is_empty() => "empty",
             "send" if is_tcp => "new",
@@ -217,6 +221,7 @@ impl<'a> Player<'a> {
             }
             "send" => self.send(key, option),
             "push" => self.reply(key),
+            _ if verb.ends_with("load") => self.load(verb, key, option),
             _ => self.close(verb, key),
         };
         if is_tcp && answer.is_err() {
@@ -251,7 +256,47 @@ impl<'a> Player<'a> {
             .copied()
             .filter(|_| state == "live")
             .unwrap_or(state);
-        format!("{state} {}", answer.unwrap_or_else(|error| error))
+
+        // The entry of a connection that has failed to open, or has lost its route, depends on
+        // which packets got as far as the table.
+        let has_entry = is_tcp && !is_outdated && (is_open || answer.is_ok());
+        let entry = has_entry
+            .then(|| entry::state(&self.site, key))
+            .flatten()
+            .map_or_else(String::new, |entry| format!("; {entry}"));
+        format!("{state} {}{entry}", answer.unwrap_or_else(|error| error))
+    }
+
+    /// Sends bulk data. Then an end may abort the connection, while more data is on its way.
+    fn load(&mut self, verb: &str, key: Key<'a>, option: &str) -> Answer {
+        let (abort, direction) = verb.split_once("-aborts-").unwrap_or(("", verb));
+        let client = &self.clients[&key];
+        let server = &self.flows[&key].socket;
+        let [writer, reader] = if direction == "upload" {
+            [client, server]
+        } else {
+            [server, client]
+        };
+
+        let fault = Fault::start(&self.site.cluster.switch, option);
+        transfer(writer, reader, option == "slow")?;
+        let answer = if abort.is_empty() {
+            reader.set_tcp_quickack(true).unwrap();
+            Ok("transferred".to_owned())
+        } else {
+            fill(writer)?;
+            let other = if abort == "client" {
+                self.clients.remove(&key);
+                &self.flows[&key].socket
+            } else {
+                self.flows.remove(&key);
+                &self.clients[&key]
+            };
+            Err(await_reset(other))
+        };
+        drop(fault);
+        self.settle();
+        answer
     }
 
     /// Sends a request and its reply. Opens the flow if necessary.

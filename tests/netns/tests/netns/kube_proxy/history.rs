@@ -6,6 +6,9 @@
 //! * `send FLOW [ttlN|tos|large]`: a request and its reply. It opens the flow if necessary.
 //! * `push FLOW`: the server sends without a request.
 //! * `client-fin`, `server-fin`, `client-reset`, `server-reset` or `close`, with a `FLOW`.
+//! * `upload` or `download`, with `FLOW [slow|lossy|reordered]`: bulk data over TCP. With
+//!   `client-aborts-` or `server-aborts-` before the verb, that end then resets the connection while
+//!   more is being sent.
 //! * `backends SERVICE POD+POD`, `replace POD`, `restart NODE`, `idle SECONDS`, `ip ARGUMENTS`.
 //!
 //! A `FLOW` is `CLIENT PORT tcp|udp|connected`, and then `HOST direct` or
@@ -189,6 +192,13 @@ impl Comparison {
     fn is_right(&self, at: usize) -> bool {
         let [(state, linux), (_, skep)] =
             [&self.linux, &self.skep].map(|answers| answers[at].split_once(' ').unwrap());
+        let [(linux, linux_entry), (skep, skep_entry)] =
+            [linux, skep].map(|answer| answer.split_once("; ").unwrap_or((answer, "")));
+        // After a listed difference, the entries may differ too.
+        if linux == skep {
+            return linux_entry == skep_entry;
+        }
+
         let [_, forwarding] = words(&self.history.settings);
         let [verb, client, _, protocol, target, kind, option] = words(&self.history.steps[at]);
         let facts = [

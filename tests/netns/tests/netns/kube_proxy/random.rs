@@ -37,6 +37,9 @@ const SETTINGS: [&str; 10] = [
 const BACKENDS: &str =
     "backends near,far,twin,edge none,local,local2,local+local2,remote,remote2,remote+remote2";
 
+const TRANSFERS: &str = "upload,download,upload,download,client-aborts-upload,\
+    client-aborts-download,server-aborts-upload,server-aborts-download";
+
 /// Any 16 consecutive seeds have all combinations of settings.
 pub(super) fn history(seed: u64) -> History {
     let choices = [
@@ -80,6 +83,9 @@ pub(super) fn history(seed: u64) -> History {
                 format!("client-fin,server-fin,close,client-reset,server-reset {old}")
             }
             60..65 => format!("close {old}"),
+            115..135 if old.contains("tcp") => {
+                format!("{TRANSFERS} {old} plain,slow,lossy,reordered")
+            }
             90..115 => format!("send {old} ttl1,ttl2,ttl3,tos,large,large"),
             _ => format!("send,send,push {old}"),
         };

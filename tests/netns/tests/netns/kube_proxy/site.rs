@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use super::history::words;
 use super::peer::{KubeProxy, remove_skep, serve_api, set_timeout};
 use super::stage::{self, Host, NODE_PORTS, TARGET_PORT, place};
+use super::transfer::add_detour;
 
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(6);
 const LONG_TIMEOUT: Duration = Duration::from_hours(1);
@@ -70,6 +71,7 @@ pub(super) struct Site<'a> {
     backends: [&'a str; 4],
     family: usize,
     pub(super) has_short_timeouts: bool,
+    pub(super) has_dsr: bool,
     pub(super) cluster: Cluster,
 }
 
@@ -103,6 +105,7 @@ impl<'a> Site<'a> {
             backends: SERVICES.map(|[.., backends]| backends),
             family: usize::from(family == "v6"),
             has_short_timeouts,
+            has_dsr: forwarding == "dsr",
             cluster: stage::cluster_with(
                 routing,
                 Setup {
@@ -113,6 +116,7 @@ impl<'a> Site<'a> {
             ),
         };
         site.wire();
+        add_detour(&site.cluster.switch);
         site.publish();
         if let Some(binary) = kube_proxy {
             for node in &site.cluster.nodes {
