@@ -33,6 +33,9 @@ probePort: 10267
 # The API server's --service-node-port-range, if it is not 30000-32767. Other node ports are not served.
 nodePortRange: ""
 
+# Whether hosts outside the cluster reach the cluster IPs that they route to a node, as with kube-proxy.
+routedClusterIPs: true
+
 # The API server's own address, e.g. https://192.0.2.10:6443. Required, because the `kubernetes` Service works only once a proxy
 # runs.
 server: ""

@@ -54,6 +54,9 @@ spec:
             {{- with .Values.nodePortRange }}
             - --node-port-range={{ . }}
             {{- end }}
+            {{- if eq (toString .Values.routedClusterIPs) "false" }}
+            - --routed-cluster-ips=false
+            {{- end }}
             {{- if ne .Values.mode "network" }}
             - --takeover={{ .Values.takeover }}
             - --drain-timeout={{ .Values.drainTimeout }}

@@ -61,6 +61,8 @@ flags! {
         const CUSTOM_ROUTING = 1 << 10;
         /// The bytes of new connections are counted.
         const METERED = 1 << 11;
+        /// Cluster IPs are served to other hosts, on all interfaces (ADR 378).
+        const ROUTED_CLUSTER_IPS = 1 << 15;
         /// No program is attached to sockets or interfaces (ADR 349).
         const DETACHED = 1 << 16;
         /// New connections to Services are left to netfilter.
@@ -203,7 +205,7 @@ pub struct Interface {
     pub v6: Ip,
     /// Next hop of its IPv6 default route; unspecified if it has none.
     pub gateway_v6: Ip,
-    /// 1 if the interface is not in `--interface`. It then has no Services and no host firewall,
+    /// 1 if the interface is not in `--interface`. It then has no node ports and no host firewall,
     /// and the host stack forwards between it and pods.
     pub is_secondary: u32,
     /// 1 if it is a bridge with only veth ports. Even as a secondary one, it serves cluster IPs.

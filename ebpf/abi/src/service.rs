@@ -98,6 +98,14 @@ flags! {
     }
 }
 
+impl SvcFlags {
+    /// Whether the frontend is a cluster IP.
+    #[inline(always)]
+    pub const fn is_cluster_ip(self) -> bool {
+        !self.intersects(Self::NODE_PORT.union(Self::EXTERNAL))
+    }
+}
+
 flags! {
     /// Flags of [`Backend::flags`]: why a backend is not active. The three bits above them are its
     /// [tier](BackendFlags::tier).

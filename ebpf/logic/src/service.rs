@@ -124,7 +124,7 @@ pub enum Decision {
     Serve,
     /// The address is a cluster IP, but no Service has this port.
     ClosedPort,
-    /// The frontend is a cluster IP, and the client is external.
+    /// The frontend is a cluster IP, which the node does not serve to this external client.
     NotExposed,
     /// The client is not in `loadBalancerSourceRanges`.
     SourceDenied,

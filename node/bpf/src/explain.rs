@@ -18,8 +18,8 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicU16;
 
 use skep_abi::{
-    BACKENDS, Backend, CONFIG, Config, EGRESS, ENDPOINTS, Endpoint, IPCACHE, Ip, MAGLEV, MaglevRow,
-    NAME_ENDPOINT, NAMES, NODE_ADDRS, NODE_OWN, NameKey, PROTO_TCP, PROTO_UDP,
+    BACKENDS, Backend, CONFIG, Config, ConfigFlags, EGRESS, ENDPOINTS, Endpoint, IPCACHE, Ip,
+    MAGLEV, MaglevRow, NAME_ENDPOINT, NAMES, NODE_ADDRS, NODE_OWN, NameKey, PROTO_TCP, PROTO_UDP,
 };
 use skep_logic::Client;
 use skep_tables::{MapEntry, Show};
@@ -306,11 +306,14 @@ impl<'a> Explainer<'a> {
                 match self.service_entry(target, proto, Client::External) {
                     // The node's routes lead out of the cluster, where no host has the address.
                     Some((frontend, entry))
-                        if service::is_cluster_ip(&frontend) && outcome.receiver == "outside" =>
+                        if frontend.flags.is_cluster_ip()
+                            && outcome.receiver == "outside"
+                            && !self.config.flags.contains(ConfigFlags::ROUTED_CLUSTER_IPS) =>
                     {
                         let name = self.service_name(&frontend);
                         let decision = format!(
-                            "the cluster IP of Service {name} is not served to clients outside"
+                            "the cluster IP of Service {name} is not served to clients outside, \
+                             because the node runs without --routed-cluster-ips"
                         );
                         steps.push(step("route", &decision, vec![entry]));
                         Ok(stopped(source, target, "not_exposed"))

@@ -28,6 +28,14 @@ impl Mode {
         }
     }
 
+    /// Whether the cluster would otherwise run kube-proxy, on whose behavior its clients may rely.
+    pub(crate) fn replaces_kube_proxy(self) -> bool {
+        match self {
+            Self::Observe | Self::ServiceProxy | Self::Network => true,
+            Self::Node => false,
+        }
+    }
+
     /// Whether Skep enforces network policies.
     pub(crate) fn has_policy(self) -> bool {
         match self {

@@ -197,6 +197,9 @@ impl Options {
         options.addresses.clone_from(&self.node_ips);
         options.starts_detached = self.handover().is_some();
 
+        options.routed_cluster_ips = settings
+            .routed_cluster_ips
+            .unwrap_or(self.mode.replaces_kube_proxy());
         options.xdp = settings.xdp;
         options.traffic_accounting = !settings.no_traffic_accounting;
         options.timeouts = settings.conntrack_timeouts.unwrap_or_default();
@@ -336,6 +339,22 @@ mod tests {
         assert!(proxy.foreign_pods && !proxy.starts_detached);
         assert_eq!([own.sizes.connections, proxy.sizes.connections], [64, 64]);
         assert!(datapath(Mode::Observe).starts_detached);
+    }
+
+    #[test]
+    fn cluster_ips_are_routed_by_default_where_kube_proxy_is_replaced() {
+        let is_routed = |mode, flag| {
+            let mut options = valid(mode);
+            options.settings.routed_cluster_ips = flag;
+            let datapath = options.datapath(Path::new("/"), Path::new("/"), Sizes::default());
+            datapath.routed_cluster_ips
+        };
+        for mode in [Mode::Node, Mode::Network, Mode::ServiceProxy, Mode::Observe] {
+            assert_eq!(
+                [None, Some(false), Some(true)].map(|flag| is_routed(mode, flag)),
+                [mode != Mode::Node, false, true]
+            );
+        }
     }
 
     #[test]

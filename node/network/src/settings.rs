@@ -56,6 +56,10 @@ pub struct NetworkSettings {
     /// socket (in system calls) or packet (outside the pod, as service meshes need).
     #[arg(long, default_value_t = ServiceTranslation::Socket, value_name = "MODE")]
     pub service_translation: ServiceTranslation,
+    /// Serve cluster IPs to other hosts that route them to this node, as kube-proxy does [default:
+    /// true with --only, otherwise false].
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    pub routed_cluster_ips: Option<bool>,
     /// Size of the connection table [default: 245760, a quarter of that below 2 GiB of memory,
     /// twice from 48 GiB, four times from 96 GiB].
     #[arg(long, value_name = "CONNECTIONS", value_parser = clap::value_parser!(u32).range(64..=1 << 24))]

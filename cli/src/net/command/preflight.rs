@@ -244,8 +244,7 @@ fn text(report: &Report, is_wide: bool) -> Text {
     }
 
     parts.push(
-        "In every cluster, Skep serves no cluster IP to outside clients. See \
-         docs/getting-started/migrate.md for all differences."
+        "See docs/getting-started/migrate.md for the differences from kube-proxy in every cluster."
             .to_owned(),
     );
     Text::Plain(parts.join("\n\n"))

@@ -1,8 +1,8 @@
 //! Frontend lookup: cluster IPs, node ports, port ranges, traffic policies and source ranges.
 
 use skep_abi::{
-    Config, Ip, Map, PORT_RANGES, PortPrefix, RemoteFlags, SCOPE_EXTERNAL, SCOPE_INTERNAL, SOURCES,
-    Source, SourcePrefix, Svc, SvcFlags, SvcKey, Tuple,
+    Config, ConfigFlags, Ip, Map, PORT_RANGES, PortPrefix, RemoteFlags, SCOPE_EXTERNAL,
+    SCOPE_INTERNAL, SOURCES, Source, SourcePrefix, Svc, SvcFlags, SvcKey, Tuple,
 };
 
 use super::{Client, Decision, Query};
@@ -58,7 +58,7 @@ pub fn lookup<T: FrontendTables>(tables: &T, flow: &Tuple, query: &mut Query) ->
     }
 
     let flags = query.frontend.flags;
-    if !flags.intersects(SvcFlags::NODE_PORT | SvcFlags::EXTERNAL) {
+    if flags.is_cluster_ip() && !serves_cluster_ips(tables, &flow.src) {
         return Decision::NotExposed;
     }
     if flags.contains(SvcFlags::SOURCES) && !allows_source(tables, &query.frontend, &flow.src) {
@@ -122,6 +122,14 @@ fn allows_source<T: FrontendTables>(tables: &T, frontend: &Svc, client: &Ip) -> 
         },
     };
     tables.longest_prefix(SOURCES, &prefix).is_some()
+}
+
+/// Whether the node serves cluster IPs to a client on another host (ADR 378).
+#[inline(always)]
+fn serves_cluster_ips<T: FrontendTables>(tables: &T, client: &Ip) -> bool {
+    let is_on = |config: &Config| config.flags.contains(ConfigFlags::ROUTED_CLUSTER_IPS);
+    // Only a pod's own node may translate for it, so that its egress policies see the backend.
+    tables.config().is_some_and(is_on) && !tables.remote_flags(client).contains(RemoteFlags::PODS)
 }
 
 /// Whether a destination is a node port that this node translates for the client.

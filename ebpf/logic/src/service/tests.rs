@@ -87,6 +87,16 @@ fn external_clients_need_an_exposed_frontend_and_an_allowed_source() {
 }
 
 #[test]
+fn a_routed_cluster_ip_serves_other_hosts_but_not_their_pods() {
+    let mut node = Node::new(0, 2, 0);
+    node.config.flags |= skep_abi::ConfigFlags::ROUTED_CLUSTER_IPS;
+    let decide = |client| tcp().from(Client::External, client).decision(&node);
+    assert_eq!(decide(OUTSIDE), Decision::Serve);
+    assert_eq!(decide(OTHER_NODE), Decision::Serve);
+    assert_eq!(decide(pod(9)), Decision::NotExposed);
+}
+
+#[test]
 fn terminating_backends_serve_only_while_none_is_active() {
     for (active, terminating, usable) in [(2, 3, 5..7), (0, 3, 5..8)] {
         let node = Node::new(5, active, terminating);

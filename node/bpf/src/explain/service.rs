@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use skep_abi::{BACKENDS, Be16, NAME_SERVICE, SCOPE_EXTERNAL, SVC, Svc, SvcFlags, SvcKey};
+use skep_abi::{BACKENDS, Be16, NAME_SERVICE, SCOPE_EXTERNAL, SVC, Svc, SvcKey};
 use skep_logic::{Client, find, is_any_node};
 use skep_netmodel::{BackendState, BackendTier};
 use skep_tables::{MapEntry, decode_row};
@@ -106,7 +106,7 @@ impl Explainer<'_> {
     pub(super) fn service_name(&self, frontend: &Svc) -> String {
         let name = self.name(NAME_SERVICE, frontend.service);
         // A cluster IP shares the external addresses' list if both traffic policies are Local.
-        let name = if is_cluster_ip(frontend) {
+        let name = if frontend.flags.is_cluster_ip() {
             name.replace(" (external)", "")
         } else {
             name
@@ -117,13 +117,6 @@ impl Explainer<'_> {
             name
         }
     }
-}
-
-/// Whether a frontend serves only clients inside the cluster.
-pub(super) const fn is_cluster_ip(frontend: &Svc) -> bool {
-    !frontend
-        .flags
-        .intersects(SvcFlags::NODE_PORT.union(SvcFlags::EXTERNAL))
 }
 
 fn service_key(to: SocketAddr, proto: u8) -> SvcKey {

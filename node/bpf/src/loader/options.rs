@@ -43,6 +43,8 @@ pub struct Options {
     /// Whether a new datapath starts in [`crate::Phase::Observing`], and an adopted one keeps its
     /// phase.
     pub starts_detached: bool,
+    /// Whether cluster IPs are served to other hosts.
+    pub routed_cluster_ips: bool,
     /// Whether the bytes of connections are counted.
     pub traffic_accounting: bool,
     /// XDP forwarding mode.
@@ -219,6 +221,7 @@ impl Options {
             addresses: Vec::new(),
             foreign_pods: false,
             starts_detached: false,
+            routed_cluster_ips: false,
             traffic_accounting: true,
             xdp: Xdp::default(),
             node_ports: 30_000..=32_767,

@@ -23,7 +23,7 @@ pub struct InterfaceSpec {
     pub gateway_v6: Option<Ipv6Addr>,
     /// Whether the interface is one end of a veth pair.
     pub is_veth: bool,
-    /// Whether it has no Services and no host firewall.
+    /// Whether it has no node ports and no host firewall.
     pub is_secondary: bool,
     /// Whether it is a bridge whose ports are all veths.
     pub has_containers: bool,

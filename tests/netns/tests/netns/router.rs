@@ -176,6 +176,68 @@ fn pods_are_masqueraded_on_a_secondary_interface_which_has_no_node_ports() {
     }
 }
 
+/// `tun` stands for the interface of a VPN.
+#[test]
+fn a_routed_cluster_ip_is_served_on_any_interface_but_only_with_the_setting() {
+    for (is_on, routing) in [(true, Native), (true, Vxlan), (false, Native)] {
+        let mut setup = Setup {
+            routing,
+            ..Setup::default()
+        };
+        if is_on {
+            setup.tune = |options| options.routed_cluster_ips = true;
+        }
+        let cluster = Cluster::new(&setup);
+        let node = &cluster.nodes[0];
+        let (_server, far) = storage(&cluster, "tun");
+
+        for (family, primary) in node.spec.addresses.iter().enumerate() {
+            let frontend = vip(family, 80);
+            let secondary = address(family, 88, 1);
+            for (client, own, via) in [
+                (&cluster.outside, OUTSIDES[family], *primary),
+                (&far, address(family, 88, 2), secondary),
+            ] {
+                ip(client, &format!("route add {} via {via}", frontend.ip()));
+                if is_on {
+                    a_cluster_ip_answers(&cluster, family, client, [own, *primary]);
+                    continue;
+                }
+
+                // The node has no route for the untranslated packet.
+                serve(&cluster, |family| {
+                    vec![backend(cluster.pod(0, 0).addresses[family], POD_PORT)]
+                });
+                probe(client, frontend, 64).unwrap_err();
+                assert_eq!(node.counter(Metric::NodePortForward), 0);
+            }
+        }
+        ip(&node.netns, "link delete storage");
+        ip(&far, "link delete eth0");
+    }
+}
+
+/// `seen` has the client's address for a backend on the first node, and for one on the second.
+fn a_cluster_ip_answers(cluster: &Cluster, family: usize, client: &Netns, seen: [IpAddr; 2]) {
+    let frontend = vip(family, 80);
+    for (node, seen) in seen.into_iter().enumerate() {
+        let pod = cluster.pod(node, 0);
+        serve(cluster, |family| {
+            vec![backend(pod.addresses[family], POD_PORT)]
+        });
+
+        let (name, peer, mut stream) = call_at(client, frontend).unwrap();
+        assert_eq!((&name, peer.ip()), (&pod.name, seen));
+        there_and_back(&mut stream, 100_000);
+        let (name, peer) = ask(&datagrams_at(client, 0, frontend)).unwrap();
+        assert_eq!((&name, peer.ip()), (&pod.name, seen));
+    }
+
+    let closed = SocketAddr::new(frontend.ip(), frontend.port() + 1);
+    let refusal = call_at(client, closed).unwrap_err();
+    assert_eq!(refusal.kind(), ErrorKind::ConnectionRefused);
+}
+
 #[test]
 fn a_secondary_interface_keeps_its_netfilter_rules_and_policies_and_mtus_apply() {
     let cluster = Cluster::new(&Setup {

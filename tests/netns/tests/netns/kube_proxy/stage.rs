@@ -71,8 +71,9 @@ pub(super) fn place(name: &str) -> Option<(usize, Option<usize>)> {
 }
 
 pub(super) fn cluster(routing: &str) -> Cluster {
-    // No flow may expire between the rounds.
     let tune = |options: &mut skep_bpf::Options| {
+        options.routed_cluster_ips = true;
+        // No flow may expire between the rounds.
         for name in ["udp", "udp-stream"] {
             options.timeouts = options
                 .timeouts

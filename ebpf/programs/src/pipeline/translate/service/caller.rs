@@ -94,15 +94,7 @@ fn admit_external(packet: impl AnyPacket, cx: &mut Context, found: Decision) -> 
         return Decision::Pass;
     }
     if is_secondary(packet.ifindex()) {
-        // Containers inside a pod with `hostNetwork` are behind a bridge of the host (ADR 298).
-        let is_served = found == Decision::NotExposed
-            && find_interface(packet.ifindex(), &mut cx.interface)
-            && cx.interface.has_containers != 0;
-        return if is_served {
-            Decision::Serve
-        } else {
-            Decision::Pass
-        };
+        return admit_at_secondary(packet, cx, found);
     }
 
     let tuple = &cx.flow.tuple;
@@ -120,6 +112,24 @@ fn admit_external(packet: impl AnyPacket, cx: &mut Context, found: Decision) -> 
             Decision::Pass
         }
         _ => found,
+    }
+}
+
+/// A secondary interface serves only cluster IPs.
+#[inline(always)]
+fn admit_at_secondary(packet: impl AnyPacket, cx: &mut Context, found: Decision) -> Decision {
+    match found {
+        // The interface may be a VPN's, whose clients have a route to the Service CIDR.
+        Decision::Serve if cx.query.frontend.flags.is_cluster_ip() => found,
+        Decision::ClosedPort if cx.is_on(ConfigFlags::ROUTED_CLUSTER_IPS) => found,
+        // Containers inside a pod with `hostNetwork` are behind a bridge of the host (ADR 298).
+        Decision::NotExposed
+            if find_interface(packet.ifindex(), &mut cx.interface)
+                && cx.interface.has_containers != 0 =>
+        {
+            Decision::Serve
+        }
+        _ => Decision::Pass,
     }
 }
 
