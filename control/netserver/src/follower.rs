@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use skep_netmodel::is_tombstone;
 use skep_netstream::Key;
 use skep_netstream::v1::{Commit, FollowRequest, Hashes, Kind, Partial};
 use tokio::sync::Notify;
@@ -252,9 +253,16 @@ impl Follower {
                 groups
             }
         };
+        let pod_kind = |name: &Name| {
+            if is_tombstone(name) {
+                Kind::Tombstone
+            } else {
+                Kind::Pod
+            }
+        };
         let pods = pods
             .iter()
-            .map(|name| (Kind::Pod, name, interest.pod_for(node, &groups, name)));
+            .map(|name| (pod_kind(name), name, interest.pod_for(node, &groups, name)));
         let kind = |name: &Name| {
             if name.is_cluster_scoped() {
                 Kind::ClusterPolicy

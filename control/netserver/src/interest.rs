@@ -6,7 +6,7 @@ use std::hash::Hash;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
-use skep_netmodel::{ObjectName, PodGroup, PolicyScope};
+use skep_netmodel::{ObjectName, PodGroup, PolicyScope, is_tombstone};
 
 use crate::record::{Encoded, Labels};
 
@@ -31,6 +31,8 @@ pub(crate) type NodeId = u64;
 pub(crate) type Name = Arc<ObjectName>;
 pub(crate) type Groups = BTreeSet<Arc<PodGroup>>;
 
+/// A pod, or its tombstone.
+#[derive(Clone)]
 pub(crate) struct PodRecord {
     pub(crate) entry: Encoded,
     /// The hash of its UID.
@@ -165,12 +167,19 @@ impl Interest {
         self.pods.get(name)
     }
 
+    /// The pod that has an address. A tombstone's address may already be an unknown pod's.
     pub(crate) fn pod_at(&self, address: IpAddr) -> Option<&Name> {
-        self.claims.get(&address)?.last()
+        self.claimant(address).filter(|name| !is_tombstone(name))
+    }
+
+    /// A pod, unless a later one has taken its address.
+    pub(crate) fn peer(&self, name: &ObjectName) -> Option<&PodRecord> {
+        let (name, pod) = self.pods.get_key_value(name)?;
+        self.is_peer(name, pod).then_some(pod)
     }
 
     /// Whether nodes isolate the pods of a namespace that they do not know. Any pod may be a peer
-    /// that a ClusterNetworkPolicy denies, and would escape that once it is deleted by force.
+    /// that a ClusterNetworkPolicy denies, and would escape that if it outlives its tombstone.
     pub(crate) fn has_policies(&self, namespace: &str) -> bool {
         [namespace, CLUSTER].iter().any(|name| {
             self.namespaces
@@ -259,10 +268,7 @@ impl Interest {
 
     /// The entry of a member of one of a node's groups, if the node is to have it.
     pub(crate) fn member_entry(&self, name: &Name) -> Option<&Encoded> {
-        self.pods
-            .get(name)
-            .filter(|pod| self.is_peer(name, pod))
-            .map(|pod| &pod.entry)
+        self.peer(name).map(|pod| &pod.entry)
     }
 
     /// A policy's entry, if a node is to have it.
@@ -655,7 +661,11 @@ impl Interest {
             && pod
                 .addresses
                 .iter()
-                .all(|address| self.pod_at(*address) == Some(name))
+                .all(|address| self.claimant(*address) == Some(name))
+    }
+
+    fn claimant(&self, address: IpAddr) -> Option<&Name> {
+        self.claims.get(&address)?.last()
     }
 
     fn is_in_scope(&self, group: &PodGroup, namespace: &str) -> bool {

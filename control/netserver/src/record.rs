@@ -92,6 +92,8 @@ pub(crate) enum Object {
     Service(Option<(Encoded, Labels)>, Option<HistoryEntry>),
     Slice(Option<(Encoded, SliceRecord)>, Option<HistoryEntry>),
     Pod(Option<PodRecord>),
+    /// A pod whose object is gone. It may still run.
+    DeletedPod,
     Policy(Option<PolicyRecord>),
     ClusterPolicy(Option<Box<ClusterNetworkPolicy>>),
     /// The namespaces of an EgressAddress.
@@ -163,6 +165,7 @@ impl Record {
                     entry,
                 )
             }
+            4 if now.is_none() => Object::DeletedPod,
             4 => Object::Pod(now.and_then(|json| placed_pod(json)).and_then(pod)),
             5 => Object::Policy(parse(now).and_then(|now: NetworkPolicy| {
                 let entry = Encoded::of(&now.entry())?;

@@ -4,9 +4,10 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skep_netmodel::ObjectName;
-use skep_netstream::v1::{Commit, FollowRequest, Kind, Partial};
-use skep_netstream::{Key, hash, namespace_value};
+use prost::Message as _;
+use skep_netmodel::{ObjectName, is_tombstone};
+use skep_netstream::v1::{Commit, Entry, FollowRequest, Kind, Partial};
+use skep_netstream::{Key, Tombstones, hash, namespace_value};
 use tokio::time::Instant;
 
 use crate::cluster_policies::ClusterPolicies;
@@ -33,6 +34,8 @@ pub(crate) struct State {
     pub(crate) interest: Interest,
     pub(crate) cluster_policies: ClusterPolicies,
     pub(crate) departed: Departed,
+    /// When the tombstones among the pods of `interest` end.
+    pub(crate) tombstones: Tombstones,
     pub(crate) services: Services,
     pub(crate) history: History,
     pub(crate) nodes: HashMap<NodeId, Progress>,
@@ -52,6 +55,12 @@ impl State {
             let at = record.revision.max(self.revision + 1);
             if self.apply_one(record, (at, revision), now) {
                 self.changed = self.changed.max(at);
+            }
+        }
+        // No timer is needed, because the servers' Leases keep the revisions coming.
+        for name in self.tombstones.expire(now) {
+            if self.set_pod(name, None, now) {
+                self.changed = revision;
             }
         }
         self.revision = revision;
@@ -132,15 +141,7 @@ impl State {
         now: Instant,
     ) -> bool {
         let followers = &mut self.followers;
-        let notify = &mut |node: Option<NodeId>, effect: Effect| match node {
-            Some(node) => followers
-                .get_mut(&node)
-                .into_iter()
-                .for_each(|it| it.notify(effect.clone(), now)),
-            None => followers
-                .values_mut()
-                .for_each(|follower| follower.notify(effect.clone(), now)),
-        };
+        let notify = &mut |node, effect| notify_followers(followers, node, effect, now);
         match object {
             Object::Namespace(labels) => {
                 self.interest.set_namespace(&name.name, labels, notify);
@@ -194,19 +195,13 @@ impl State {
                 }
                 self.log.set(Key::new(Kind::Slice, name), entry, at, now)
             }
-            Object::Pod(pod) => {
-                let stays = |old: &PodRecord| {
-                    pod.as_ref()
-                        .is_some_and(|new| new.addresses == old.addresses)
-                };
-                if let Some(old) = self
-                    .interest
-                    .pod(&name)
-                    .filter(|old| !old.addresses.is_empty() && !stays(old))
-                {
-                    self.departed.push(&name, old, now);
+            Object::Pod(pod) => self.set_pod(name, pod, now),
+            Object::DeletedPod => {
+                // The tombstone comes first, so that the pod's policies stay with its node.
+                if let Some((name, tombstone)) = self.add_tombstone(&name, now) {
+                    self.set_pod(name, Some(tombstone), now);
                 }
-                self.interest.set_pod(name, pod, notify)
+                self.set_pod(name, None, now)
             }
             Object::Policy(policy) => {
                 let namespaces = self.interest.set_policy(name, policy, notify);
@@ -236,6 +231,33 @@ impl State {
         }
     }
 
+    /// Sets a pod or a tombstone. Returns whether its entry has changed.
+    fn set_pod(&mut self, name: ObjectName, pod: Option<PodRecord>, now: Instant) -> bool {
+        let addresses = pod.as_ref().map(|new| &new.addresses);
+        let has_left =
+            |old: &&PodRecord| !old.addresses.is_empty() && addresses != Some(&old.addresses);
+        if let Some(old) = self.interest.pod(&name).filter(has_left)
+            && !is_tombstone(&name)
+        {
+            self.departed.push(&name, old, now);
+        }
+
+        let notify = &mut |node, effect| notify_followers(&mut self.followers, node, effect, now);
+        self.interest.set_pod(name, pod, notify)
+    }
+
+    /// The tombstone for a pod that is being deleted. A pod that has ended has no record.
+    fn add_tombstone(&mut self, pod: &ObjectName, now: Instant) -> Option<(ObjectName, PodRecord)> {
+        let last = self.interest.peer(pod)?;
+        let entry = Entry::decode(last.entry.bytes.clone()).ok()?;
+        let entry = self.tombstones.add(entry, last.uid, now)?;
+        let record = PodRecord {
+            entry: Encoded::of(&entry)?,
+            ..last.clone()
+        };
+        Some((ObjectName::new(entry.namespace, entry.name), record))
+    }
+
     /// Takes the result of [`Interest::set_policy`]. Returns whether the policy has changed.
     fn set_namespace_entries(&mut self, names: Option<Vec<String>>, at: u64, now: Instant) -> bool {
         for name in names.iter().flatten() {
@@ -250,6 +272,24 @@ impl State {
         let value = labels.map(|labels| namespace_value(labels, self.interest.has_policies(name)));
         let entry = Encoded::of(&key.entry(value, at));
         self.log.set(key, entry, at, now)
+    }
+}
+
+/// Passes an effect to the stream of one node, or to all streams.
+fn notify_followers(
+    followers: &mut HashMap<NodeId, Follower>,
+    node: Option<NodeId>,
+    effect: Effect,
+    now: Instant,
+) {
+    if let Some(node) = node {
+        followers
+            .entry(node)
+            .and_modify(|it| it.notify(effect, now));
+        return;
+    }
+    for follower in followers.values_mut() {
+        follower.notify(effect.clone(), now);
     }
 }
 

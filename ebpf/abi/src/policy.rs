@@ -237,6 +237,22 @@ pub struct Peer {
     pub identity: u32,
     /// Id of the pod's namespace.
     pub namespace: u32,
+    /// 1 if the pod was deleted by force. It may still run, or another pod may have the address.
+    pub is_deleted: u32,
+}
+
+impl Peer {
+    /// The pod as policies see it in a connection. A deleted one keeps its identity only in those
+    /// that were allowed before, so that the next pod at its address inherits nothing (ADR 379).
+    #[inline(always)]
+    #[must_use]
+    pub fn in_connection(self, is_open: bool) -> Self {
+        if is_open || self.is_deleted == 0 {
+            self
+        } else {
+            Self::default()
+        }
+    }
 }
 
 /// Key of `BLOCKS` without its prefix length.
@@ -282,7 +298,7 @@ layout! {
     PolicyKey = 12,
     PolicyPrefix = 16,
     Versioned<PolicyRow> = 40,
-    Versioned<Peer> = 24,
+    Versioned<Peer> = 32,
     Versioned<u32> = 16,
     BlockPrefix = 24,
     PolicyEpoch = 8,

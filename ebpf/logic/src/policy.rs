@@ -211,7 +211,7 @@ pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip
     let subject = if search.is_node {
         Peer {
             identity: SUBJECT_NODE,
-            namespace: 0,
+            ..Peer::default()
         }
     } else {
         tables.peer(own, search)

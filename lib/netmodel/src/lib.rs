@@ -50,6 +50,7 @@ pub mod slice;
 mod spec;
 mod suggest;
 mod tiers;
+mod tombstone;
 mod traffic;
 mod translation;
 mod workload;
@@ -94,6 +95,7 @@ pub use spec::{
 };
 pub use suggest::suggest_policies;
 pub use tiers::{BackendTier, Tiers};
+pub use tombstone::{is_tombstone, tombstone_name};
 pub use traffic::NodeIdentity;
 pub use translation::ServiceTranslation;
 pub use workload::workload;

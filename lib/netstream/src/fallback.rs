@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{BoxStream, select_all};
 use ipnet::IpNet;
 use k8s_openapi::ClusterResourceScope;
@@ -19,11 +19,13 @@ use kube::{Resource, ResourceExt as _};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use skep_netmodel::{ClusterNetworkPolicy, ObjectName};
+use tokio::time::{Instant, sleep_until};
 
-use crate::entry::Key;
+use crate::entry::{Key, hash};
 use crate::object::slice::slice_entry;
 use crate::object::{Streamed, namespace_value, peer_addresses, set_pod_ranges};
 use crate::replica::Replica;
+use crate::tombstones::Tombstones;
 use crate::v1::{Entry, Kind};
 
 type Labels = BTreeMap<String, String>;
@@ -33,6 +35,8 @@ enum Object {
     Namespace(String, Labels),
     Node(Box<Node>),
     ClusterPolicy(Box<ClusterNetworkPolicy>),
+    /// With the hash of its UID.
+    Pod(Entry, u64),
     Other(Entry),
 }
 
@@ -44,6 +48,7 @@ struct Resolver {
     namespaces: BTreeMap<String, Labels>,
     nodes: BTreeMap<String, (Labels, Vec<IpAddr>)>,
     policies: BTreeMap<String, ClusterNetworkPolicy>,
+    tombstones: Tombstones,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -83,7 +88,9 @@ pub(crate) async fn watch(
         objects(client, |it| Object::Node(Box::new(it))),
         objects(client, |it: Service| Object::Other(it.entry())),
         objects(client, |it: EndpointSlice| Object::Other(slice_entry(&it))),
-        objects(client, |it: Pod| Object::Other(it.entry())),
+        objects(client, |it: Pod| {
+            Object::Pod(it.entry(), hash(it.uid().unwrap_or_default()))
+        }),
         objects(client, |it: NetworkPolicy| Object::Other(it.entry())),
     ]);
     if has_crds {
@@ -99,7 +106,19 @@ pub(crate) async fn watch(
     };
     let mut unlisted = events.len();
     let mut listed = HashMap::<_, Entry>::new();
-    while let Some((is_relist, event)) = events.next().await {
+    loop {
+        let next_end = resolver.tombstones.next_end().filter(|_| unlisted == 0);
+        let next = tokio::select! {
+            next = events.next() => next,
+            Some(()) = OptionFuture::from(next_end.map(sleep_until)) => {
+                replica.load(&resolver.expire(Instant::now()), false);
+                continue;
+            }
+        };
+        let Some((is_relist, event)) = next else {
+            return;
+        };
+
         let entries = match event {
             _ if is_relist => return,
             Event::Apply(object) | Event::InitApply(object) => {
@@ -161,7 +180,11 @@ impl Resolver {
     fn update(&mut self, object: Object, exists: bool, is_listed: bool) -> Vec<Entry> {
         let mut entries = Vec::new();
         let entry = match object {
-            Object::Other(entry) => entry,
+            Object::Pod(entry, uid) if !exists => {
+                entries.extend(self.tombstones.add(entry.clone(), uid, Instant::now()));
+                entry
+            }
+            Object::Pod(entry, _) | Object::Other(entry) => entry,
             Object::Namespace(name, labels) => {
                 let entry = self.namespace(&name, &labels);
                 set(&mut self.namespaces, name, exists.then_some(labels));
@@ -205,6 +228,14 @@ impl Resolver {
             }
         });
         entries
+    }
+
+    /// The deletions of the tombstones that have ended.
+    fn expire(&mut self, now: Instant) -> Vec<Entry> {
+        let ended = self.tombstones.expire(now).into_iter();
+        ended
+            .map(|name| Key::new(Kind::Tombstone, name).entry(None, 0))
+            .collect()
     }
 
     /// Whether a new pod of any namespace stays closed until the node has seen its labels.
@@ -272,6 +303,7 @@ impl k8s_openapi::Metadata for NodeNetworkPolicy {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
     use serde_json::json;
 
     use super::*;
@@ -324,6 +356,38 @@ mod tests {
                 "{number} {role}"
             );
         }
+    }
+
+    #[test]
+    fn a_reader_gets_a_deleted_pod_as_a_tombstone_until_that_ends() {
+        let mut resolver = Resolver::default();
+        let replica = Replica::new("n1");
+        let pod = json!({
+            "metadata": {"namespace": "n", "name": "web"},
+            "spec": {"nodeName": "n1", "containers": []},
+            "status": {"podIP": "10.42.0.1"},
+        });
+        let pod: Pod = skep_codec::from_value(pod).unwrap();
+        let listed = || {
+            let mut items = replica.reader(&[Kind::Pod, Kind::Tombstone]).items();
+            let mut events = Vec::new();
+            while let Some(Some(crate::Item::Pod(event))) = items.next().now_or_never() {
+                events.push(match event {
+                    Event::InitApply(pod) => pod.name_any(),
+                    other => format!("{other:?}"),
+                });
+            }
+            events
+        };
+
+        for (exists, name) in [(true, "web"), (false, "web/7")] {
+            let entries = resolver.update(Object::Pod(pod.entry(), 7), exists, true);
+            replica.load(&entries, false);
+            assert_eq!(listed(), ["Init", name, "InitDone"]);
+        }
+        let later = Instant::now() + crate::TOMBSTONE_TTL;
+        replica.load(&resolver.expire(later), false);
+        assert_eq!(listed(), ["Init", "InitDone"]);
     }
 
     #[test]

@@ -31,6 +31,7 @@ mod patch;
 mod reader;
 mod replica;
 pub mod report;
+mod tombstones;
 
 pub use backlog::{Backlog, pause_after};
 pub use client::{Client, Diverged, Sink, Transport, WAIT_MAX, WAKES_MAX, Waited};
@@ -43,6 +44,7 @@ pub use object::{
 pub use partial::BEHIND_NAMESPACES_MAX;
 pub use reader::{Item, Mark, Reader};
 pub use replica::Replica;
+pub use tombstones::{TOMBSTONE_TTL, Tombstones};
 
 /// The feature that a Node declares (KEP-5328) if its daemon acknowledges revisions.
 pub const NODE_FEATURE: &str = "SkepNetworkStream";

@@ -28,7 +28,7 @@ pub enum Item {
     Service(Event<Arc<Service>>),
     /// An event of an EndpointSlice.
     Slice(Event<Arc<Slice>>),
-    /// An event of a Pod.
+    /// An event of a Pod, or of a tombstone if the reader has both kinds.
     Pod(Event<Arc<Pod>>),
     /// An event of a NetworkPolicy.
     Policy(Event<Arc<NetworkPolicy>>),
@@ -217,7 +217,9 @@ fn item(kind: i32, event: Event<Undecoded>, node: &str) -> Option<Item> {
         Kind::Node => decode(event, node, object).map(Item::Node),
         Kind::Service => decode(event, node, object).map(Item::Service),
         Kind::Slice => decode(event, node, slice).map(Item::Slice),
-        Kind::Pod => decode(event, node, object).map(Item::Pod),
+        // Tombstones are a part of the list of pods.
+        Kind::Tombstone if matches!(event, Event::Init | Event::InitDone) => None,
+        Kind::Pod | Kind::Tombstone => decode(event, node, object).map(Item::Pod),
         Kind::Policy => decode(event, node, object).map(Item::Policy),
         Kind::ClusterPolicy => decode(event, node, object).map(Item::ClusterPolicy),
     }

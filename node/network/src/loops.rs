@@ -432,6 +432,7 @@ fn start_policy(wiring: &mut Wiring<'_>) -> Result<()> {
     let kinds = [
         Kind::Namespace,
         Kind::Pod,
+        Kind::Tombstone,
         Kind::Policy,
         Kind::ClusterPolicy,
     ];

@@ -26,7 +26,7 @@ pub struct PolicyDump {
     /// `POLICY`.
     pub rows: BTreeMap<PolicyPrefix, PolicyRow>,
     /// `IDENTITIES`.
-    pub peers: BTreeMap<Ip, (u32, u32)>,
+    pub peers: BTreeMap<Ip, Peer>,
     /// `BLOCKS`.
     pub blocks: BTreeMap<BlockPrefix, u32>,
     /// `DOMAINS`.
@@ -133,23 +133,13 @@ impl PolicyPlan {
         // An endpoint may exist before policy knows it, so none is removed here.
         let (endpoints, _) = diff(&wanted.endpoints, &dump.endpoints);
 
-        let peer = |(address, (identity, namespace))| {
-            (
-                address,
-                Peer {
-                    identity,
-                    namespace,
-                },
-            )
-        };
-
         Self {
             names,
             rows,
             blocks,
             domains,
             removed_domains,
-            peers: peers.into_iter().map(peer).collect(),
+            peers,
             removed_peers,
             endpoints,
             node: (wanted.node != dump.node).then_some(wanted.node),
@@ -212,7 +202,7 @@ pub fn encode(state: &PolicyState) -> PolicyDump {
         peers: state
             .peers
             .iter()
-            .map(|(&address, ids)| (address.into(), (ids.identity, ids.namespace)))
+            .map(|(&address, ids)| (address.into(), encode_peer(*ids)))
             .collect(),
         blocks: state
             .blocks
@@ -298,6 +288,7 @@ fn encode_peer(ids: PeerIds) -> Peer {
     Peer {
         identity: ids.identity,
         namespace: ids.namespace,
+        is_deleted: ids.is_deleted.into(),
     }
 }
 

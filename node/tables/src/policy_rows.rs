@@ -7,8 +7,8 @@ use serde::Serialize;
 use skep_abi::{
     ACTION_ACCEPT, ACTION_PASS, BLOCK_BITS_OWNER, BlockPrefix, EndpointFlags, Ip, PEER_ANY_POD,
     PEER_ANYONE, PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY_AUDIT, POLICY_BITS_PEER,
-    POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, PolicyPrefix, PolicyRow, PolicyRule, RuleKey,
-    TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
+    POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyPrefix, PolicyRow, PolicyRule,
+    RuleKey, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
 };
 use skep_netmodel::{Enforcement, Ports};
 
@@ -168,22 +168,28 @@ pub(crate) fn id_text(names: &BTreeMap<u32, String>, id: u32) -> String {
     }
 }
 
+fn identity_text(names: &BTreeMap<u32, String>, peer: &Peer) -> String {
+    let state = if peer.is_deleted == 0 {
+        ""
+    } else {
+        " (deleted)"
+    };
+    format!("{}{state}", id_text(names, peer.identity))
+}
+
 /// Pods and address blocks with their ids, sorted by address.
 pub fn decode_identities(dump: &PolicyDump) -> Vec<IdentityEntry> {
-    let pods = dump
-        .peers
-        .iter()
-        .map(|(address, &(id, namespace_id))| IdentityEntry {
-            address: address.to_string(),
-            id,
-            labels: id_text(&dump.names, id),
-            namespace_id,
-            enforced: dump
-                .endpoints
-                .get(&IpAddr::from(*address))
-                .map(|&flags| decode_enforcement(flags).to_string())
-                .unwrap_or_default(),
-        });
+    let pods = dump.peers.iter().map(|(address, peer)| IdentityEntry {
+        address: address.to_string(),
+        id: peer.identity,
+        labels: identity_text(&dump.names, peer),
+        namespace_id: peer.namespace,
+        enforced: dump
+            .endpoints
+            .get(&IpAddr::from(*address))
+            .map(|&flags| decode_enforcement(flags).to_string())
+            .unwrap_or_default(),
+    });
     let blocks = dump.blocks.iter().map(|(block, &id)| IdentityEntry {
         address: block_text(block),
         id,
@@ -224,11 +230,10 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, actual: &PolicyDump) ->
 
     let mut found = Vec::new();
     compare("POLICY", &wanted.rows, &actual.rows, row, &mut found);
-    let peer = |address: &Ip, ids: &(u32, u32)| {
-        (
-            address.to_string(),
-            format!("{} in {}", id_text(&names, ids.0), id_text(&names, ids.1)),
-        )
+    let peer = |address: &Ip, peer: &Peer| {
+        let identity = identity_text(&names, peer);
+        let namespace = id_text(&names, peer.namespace);
+        (address.to_string(), format!("{identity} in {namespace}"))
     };
 
     compare("IDENTITIES", &wanted.peers, &actual.peers, peer, &mut found);

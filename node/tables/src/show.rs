@@ -364,7 +364,15 @@ impl Show for Name {
 
 impl Show for Peer {
     fn show(&self) -> String {
-        format!("identity {}, namespace {}", self.identity, self.namespace)
+        let state = if self.is_deleted == 0 {
+            ""
+        } else {
+            ", deleted"
+        };
+        format!(
+            "identity {}, namespace {}{state}",
+            self.identity, self.namespace
+        )
     }
 }
 

@@ -14,7 +14,7 @@ use skep_apiserver::ObjectChange;
 use skep_netmodel::reference::{self, Cluster, Party, Target};
 use skep_netmodel::{ClusterNetworkPolicy, Direction};
 use skep_netstream::v1::{FollowRequest, Phase, WaitRequest};
-use skep_netstream::{NODE_FEATURE, Replica, Sink as _, Streamed};
+use skep_netstream::{Item, NODE_FEATURE, Replica, Sink as _, Streamed};
 use tokio_util::sync::CancellationToken;
 
 use super::*;
@@ -73,6 +73,13 @@ impl World {
             self.revision,
             Instant::now(),
         );
+    }
+
+    /// Lets enough time pass for all tombstones to end.
+    fn end_tombstones(&mut self) {
+        self.revision += 1;
+        let later = Instant::now() + skep_netstream::TOMBSTONE_TTL;
+        self.state.apply(Vec::new(), self.revision, later);
     }
 
     /// The state of a server that starts now.
@@ -185,6 +192,16 @@ fn listed<K: Clone>(events: futures::stream::BoxStream<'static, Event<Arc<K>>>) 
         .into_iter()
         .filter_map(object)
         .collect()
+}
+
+/// The `app` labels of a node's tombstones.
+fn tombstones(replica: &Replica) -> Vec<String> {
+    let mut items = replica.reader(&[Kind::Tombstone]).items();
+    let mut apps = Vec::new();
+    while let Some(Some(Item::Pod(Event::InitApply(pod)))) = items.next().now_or_never() {
+        apps.push(pod.labels()["app"].clone());
+    }
+    apps
 }
 
 fn names<K: kube::Resource>(objects: &[K]) -> BTreeSet<String> {
@@ -519,6 +536,13 @@ proptest! {
             world.send(name, replica);
             let known = Cluster { namespaces: list::<Namespace>(replica), pods: list(replica), policies: list(replica), cluster_policies: list(replica) };
             prop_assert_eq!(verdicts(&known, &all.pods, name), verdicts(&all, &all.pods, name));
+        }
+        world.end_tombstones();
+        for (name, replica) in &replicas {
+            world.send(name, replica);
+            prop_assert_eq!(tombstones(replica).len(), 0);
+            let known = Cluster { namespaces: list::<Namespace>(replica), pods: list(replica), policies: list(replica), cluster_policies: list(replica) };
+            prop_assert_eq!(verdicts(&known, &all.pods, name), verdicts(&all, &all.pods, name));
             prop_assert_eq!(names(&list::<Service>(replica)), names(&world.all::<Service>(SERVICES)));
             // Nothing stale is left: a new node gets the same from a new server.
             let fresh = Replica::new(name);
@@ -572,6 +596,51 @@ fn a_node_gets_only_the_policies_and_pods_that_concern_it() {
     world.write(PODS, "n/other", pod("b", "other", "10.42.1.1"));
     world.send("a", &a);
     assert_eq!(Vec::from_iter(names(&list::<Pod>(&a))), ["n/web"]);
+}
+
+#[test]
+fn a_pod_that_is_deleted_before_it_has_ended_leaves_a_tombstone_for_a_while() {
+    let mut world = World::default();
+    let nodes = ["a", "b", "c"].map(|name| (name, world.join(name)));
+    // The number of each node's tombstones and policies.
+    let counts = |world: &mut World| {
+        nodes.each_ref().map(|(name, replica)| {
+            world.send(name, replica);
+            (
+                tombstones(replica).len(),
+                list::<NetworkPolicy>(replica).len(),
+            )
+        })
+    };
+    let mut web = pod("a", "web", "10.42.0.1");
+    world.write(PODS, "n/client", pod("b", "client", "10.42.1.1"));
+    world.write(POLICIES, "n/web", allow("web", "client"));
+    world.write(POLICIES, "n/client", allow("client", "web"));
+
+    world.write(PODS, "n/web", web.clone());
+    web["status"]["phase"] = json!("Succeeded");
+    world.write(PODS, "n/web", web);
+    world.write(PODS, "n/web", Value::Null);
+    assert_eq!(counts(&mut world), [(0, 0), (0, 1), (0, 0)]);
+
+    // Its replacement has the same name, on another node.
+    world.write(PODS, "n/web", pod("a", "web", "10.42.0.2"));
+    world.write(PODS, "n/web", Value::Null);
+    world.write(PODS, "n/web", pod("c", "web", "10.42.2.1"));
+    assert_eq!(counts(&mut world), [(1, 1), (1, 1), (0, 1)]);
+    assert_eq!(world.state.interest.pod_at([10, 42, 0, 2].into()), None);
+
+    // A new daemon starts with an empty replica.
+    let restarted = Replica::new("a");
+    world.connect("a", &restarted);
+    world.send("a", &restarted);
+    assert_eq!(tombstones(&restarted), ["web"]);
+    world.connect("a", &nodes[0].1);
+
+    world.write(PODS, "n/other", pod("a", "other", "10.42.0.2"));
+    assert_eq!(counts(&mut world), [(1, 1), (0, 1), (0, 1)]);
+    world.end_tombstones();
+    assert_eq!(counts(&mut world), [(0, 0), (0, 1), (0, 1)]);
 }
 
 #[test]

@@ -48,10 +48,12 @@ impl Policies for Node {
             Some(A) => Peer {
                 identity: 100,
                 namespace: 50,
+                is_deleted: 0,
             },
             Some(B) => Peer {
                 identity: 200,
                 namespace: 50,
+                is_deleted: 0,
             },
             _ => Peer::default(),
         }

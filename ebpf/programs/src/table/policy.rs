@@ -34,7 +34,7 @@ impl Policies for Rules {
 
     #[inline(always)]
     fn peer(&self, addr: &Ip, search: &Search) -> Peer {
-        peer(addr, search.version)
+        peer_in_connection(addr, search.version, search.is_open)
     }
 
     #[inline(always)]
@@ -85,16 +85,24 @@ impl Policies for Rules {
 /// The pod that has an address at a version of the tables; zeros if there is none.
 #[inline(always)]
 pub fn peer(addr: &Ip, version: u64) -> Peer {
-    let both = find_identity(addr, version);
+    peer_in_connection(addr, version, false)
+}
+
+/// See [`Peer::in_connection`].
+#[inline(always)]
+fn peer_in_connection(addr: &Ip, version: u64, is_open: bool) -> Peer {
+    let both = find_identity(addr, version, is_open);
     Peer {
         identity: both as u32,
         namespace: (both >> 32) as u32,
+        is_deleted: 0,
     }
 }
 
 #[global]
-fn find_identity(addr: &Ip, version: u64) -> u64 {
-    let peer = IDENTITIES.read_or_default(*addr).at(version);
+fn find_identity(addr: &Ip, version: u64, is_open: bool) -> u64 {
+    let stored = IDENTITIES.read_or_default(*addr).at(version);
+    let peer = stored.in_connection(is_open);
     u64::from(peer.namespace) << 32 | u64::from(peer.identity)
 }
 

@@ -24,6 +24,7 @@ use crate::policy::state::Tables;
 use crate::policy::{
     Block, ClusterNetworkPolicy, Direction, Enforcement, PolicyDelta, PolicyState, Tier,
 };
+use crate::tombstone::{is_tombstone, pod_of};
 use crate::{ObjectName, Problem};
 
 /// The label that every namespace has.
@@ -48,9 +49,10 @@ pub struct PolicyModel {
     identity_ids: BTreeMap<Arc<Identity>, u32>,
     /// The identities that have host ports.
     with_host_ports: BTreeSet<u32>,
-    /// Pods that claim an address. The last one owns it.
+    /// Pods that claim an address, after the tombstones that do. The last one owns it.
     owners: BTreeMap<IpAddr, Vec<ObjectName>>,
-    /// Pods of this node by address, from the node's own network.
+    /// Pods of this node by address, from the node's own network. A deleted one has the name of its
+    /// tombstone.
     attached: BTreeMap<IpAddr, ObjectName>,
     /// ClusterNetworkPolicies have an empty namespace.
     policies: BTreeMap<ObjectName, PolicyEntry>,
@@ -232,10 +234,10 @@ impl PolicyModel {
     }
 
     /// The pod that has an address, on any node.
-    pub fn pod_at(&self, address: IpAddr) -> Option<&ObjectName> {
-        self.attached
-            .get(&address)
-            .or_else(|| self.owners.get(&address)?.last())
+    pub fn pod_at(&self, address: IpAddr) -> Option<ObjectName> {
+        // On another node, an unknown pod may have taken a tombstone's address.
+        let claimant = || self.claimant(address).filter(|name| !is_tombstone(name));
+        self.attached.get(&address).or_else(claimant).map(pod_of)
     }
 
     /// Marks the initial sync as complete. From here on, no policy selects an unknown pod.

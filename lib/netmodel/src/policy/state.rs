@@ -15,6 +15,9 @@ pub struct PeerIds {
     pub identity: u32,
     /// Its namespace's id.
     pub namespace: u32,
+    /// Whether the pod was deleted by force, and has no sandbox on this node. The ids then apply
+    /// only to open connections.
+    pub is_deleted: bool,
 }
 
 /// Desired content of the policy tables.

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod tenants;
+mod tombstones;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};

@@ -139,7 +139,9 @@ impl Inspector {
             (pod.identity, pod.namespace)
         };
 
-        let peer = maps[IDENTITIES].get_at(&addr, version)?;
+        let peer = maps[IDENTITIES]
+            .get_at(&addr, version)?
+            .in_connection(false);
         // A sender's SNAT address stands for its node.
         let addr = match maps[SNAT_ADDRS].get(&PrefixKey { bits: 128, addr })? {
             Some(node) if peer.identity == 0 && direction & POLICY_EGRESS == 0 => node,
@@ -211,9 +213,7 @@ impl Inspector {
                 .into_iter()
                 .collect::<BTreeMap<_, _>>(),
             rows: maps[POLICY].dump_at(version)?.collect(),
-            peers: peers
-                .map(|(address, peer)| (address, (peer.identity, peer.namespace)))
-                .collect(),
+            peers: peers.collect(),
             domains: maps[DOMAINS]
                 .dump()?
                 .into_iter()

@@ -375,7 +375,11 @@ impl Verify for PolicyTables {
     }
 
     fn pod_at(&self, address: IpAddr) -> Option<String> {
-        let known = self.state().model.pod_at(address).map(ToString::to_string);
+        let known = self
+            .state()
+            .model
+            .pod_at(address)
+            .map(|pod| pod.to_string());
         known.or_else(|| self.directory.get()?.pod_at(address))
     }
 

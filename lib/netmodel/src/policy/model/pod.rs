@@ -8,11 +8,12 @@ use k8s_openapi::api::core::v1::Pod;
 use super::{Dirty, IdentityEntry, ON_OTHER_NODE, PodEntry, PolicyModel, Subject};
 use crate::identity::{Identity, shorten};
 use crate::policy::{Enforcement, PeerIds};
+use crate::tombstone::{is_tombstone, pod_of};
 use crate::{ObjectName, Problem};
 
 impl PolicyModel {
-    /// Adds or updates a Pod. Pods with `hostNetwork`, and those that have ended, have no address
-    /// of their own.
+    /// Adds or updates a Pod or a [tombstone](crate::tombstone_name). Pods with `hostNetwork`, and
+    /// those that have ended, have no address of their own.
     pub fn upsert_pod(&mut self, pod: &Pod) {
         let meta = &pod.metadata;
         let (Some(namespace), Some(name)) = (&meta.namespace, &meta.name) else {
@@ -48,15 +49,8 @@ impl PolicyModel {
 
     /// Records that a pod of this node got an address. Its status shows it only when the pod runs.
     pub fn attach(&mut self, address: IpAddr, namespace: &str, name: &str) {
-        self.detach_address(address);
-        let pod = ObjectName::new(namespace, name);
-        self.attached.insert(address, pod.clone());
-        if let Some(identity) = self.local_identity(&pod) {
-            self.add_subject(identity);
-        }
-        self.claim(address, &pod);
-        self.compile();
-        self.refresh_endpoint(address);
+        let owner = self.sandbox_owner(address, ObjectName::new(namespace, name));
+        self.attach_to(address, &owner);
     }
 
     /// Records that a pod of this node released an address.
@@ -71,6 +65,51 @@ impl PolicyModel {
             .get(pod)
             .filter(|entry| !entry.is_remote)
             .map(|entry| entry.identity)
+    }
+
+    /// The pod or tombstone that owns an address by its status.
+    pub(super) fn claimant(&self, address: IpAddr) -> Option<&ObjectName> {
+        self.owners.get(&address)?.last()
+    }
+
+    fn attach_to(&mut self, address: IpAddr, pod: &ObjectName) {
+        self.detach_address(address);
+        self.attached.insert(address, pod.clone());
+        if let Some(identity) = self.local_identity(pod) {
+            self.add_subject(identity);
+        }
+        self.claim(address, pod);
+        self.compile();
+        self.refresh_endpoint(address);
+    }
+
+    /// Whose identity the sandbox at an address has: that of `pod`, or of a tombstone of that name.
+    /// A replacement may have the name too, so the address in the status tells them apart.
+    fn sandbox_owner(&self, address: IpAddr, pod: ObjectName) -> ObjectName {
+        let has_address = |name: &ObjectName| {
+            let entry = self.pods.get(name);
+            entry.is_some_and(|it| !it.is_remote && it.addresses.contains(&address))
+        };
+        if has_address(&pod) {
+            return pod;
+        }
+
+        let mut claimants = self.owners.get(&address).into_iter().flatten();
+        let tombstone = claimants.find(|name| pod_of(name) == pod && has_address(name));
+        tombstone.cloned().unwrap_or(pod)
+    }
+
+    /// Moves the sandboxes at some addresses between their pods and those pods' tombstones.
+    fn refresh_sandboxes<'a>(&mut self, addresses: impl IntoIterator<Item = &'a IpAddr>) {
+        for &address in addresses {
+            let Some(current) = self.attached.get(&address) else {
+                continue;
+            };
+            let owner = self.sandbox_owner(address, pod_of(current));
+            if owner != *current {
+                self.attach_to(address, &owner);
+            }
+        }
     }
 
     fn addresses_of(&mut self, pod: &Pod, name: &ObjectName) -> Vec<IpAddr> {
@@ -142,6 +181,7 @@ impl PolicyModel {
                 self.claim(*address, &name);
             }
         }
+        self.refresh_sandboxes(old.iter().chain(&addresses));
         // Last, so that no address or endpoint refers to a released id.
         if let Some(old_id) = old_id.filter(|old| *old != id) {
             self.release_identity(old_id);
@@ -152,10 +192,11 @@ impl PolicyModel {
         let Some(entry) = self.pods.remove(name) else {
             return;
         };
-        for address in entry.addresses {
-            self.unclaim(address, name);
+        for address in &entry.addresses {
+            self.unclaim(*address, name);
         }
         self.move_endpoints(name, (!entry.is_remote).then_some(entry.identity), None);
+        self.refresh_sandboxes(&entry.addresses);
         self.release_identity(entry.identity);
     }
 
@@ -210,7 +251,13 @@ impl PolicyModel {
     fn claim(&mut self, address: IpAddr, pod: &ObjectName) {
         let owners = self.owners.entry(address).or_default();
         owners.retain(|one| one != pod);
-        owners.push(pod.clone());
+        // A pod may have been deleted long after it lost the address.
+        let place = if is_tombstone(pod) {
+            owners.partition_point(is_tombstone)
+        } else {
+            owners.len()
+        };
+        owners.insert(place, pod.clone());
         self.refresh_peer(address);
     }
 
@@ -229,12 +276,17 @@ impl PolicyModel {
     }
 
     fn refresh_peer(&mut self, address: IpAddr) {
-        let identity = match self.attached.get(&address) {
-            Some(pod) => self.local_identity(pod),
-            None => self
-                .pod_at(address)
-                .and_then(|pod| self.pods.get(pod))
-                .map(|entry| entry.identity),
+        let (identity, is_deleted) = match self.attached.get(&address) {
+            // While the sandbox exists, no other pod can have its address.
+            Some(pod) => (self.local_identity(pod), false),
+            None => {
+                let claimant = self.claimant(address);
+                let entry = claimant.and_then(|pod| self.pods.get(pod));
+                (
+                    entry.map(|it| it.identity),
+                    claimant.is_some_and(is_tombstone),
+                )
+            }
         };
         let ids = identity.and_then(|identity| {
             let namespace = self
@@ -244,6 +296,7 @@ impl PolicyModel {
             Some(PeerIds {
                 identity,
                 namespace,
+                is_deleted,
             })
         });
         self.tables.set_peer(address, ids);

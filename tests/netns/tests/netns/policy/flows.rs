@@ -1,11 +1,12 @@
 //! Open connections while policies change, and a pod that floods the flow tables.
 
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddrV4, UdpSocket};
+use std::net::{SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use serde_json::json;
 use skep_abi::Metric;
+use skep_netmodel::{ObjectName, tombstone_name};
 use skep_netns::{call_tcp, counter};
 
 use super::Stage;
@@ -59,6 +60,76 @@ fn an_open_connection_follows_the_policy() {
     stream.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
     let mut buffer = [0; 4];
     stream.read_exact(&mut buffer).unwrap();
+}
+
+/// Policies select both ends. The server's node still has its sandbox, and the client's node knows
+/// only the tombstone.
+#[test]
+fn a_deleted_pod_can_close_its_connections_but_its_address_gets_no_new_ones() {
+    let mut stage = Stage::new();
+    let [server, client] = ["a", "b"].map(|pod| json!({"matchLabels": {"pod": pod}}));
+    let from_client = json!({
+        "podSelector": server,
+        "policyTypes": ["Ingress", "Egress"],
+        "ingress": [{"from": [{"podSelector": client}]}],
+    });
+    let to_server = json!({
+        "podSelector": client,
+        "policyTypes": ["Ingress", "Egress"],
+        "egress": [{"to": [{"podSelector": server}]}],
+    });
+    stage.set_policy("x", "server", &from_client);
+    stage.set_policy("x", "client", &to_server);
+    stage.write();
+
+    let address = stage.address("x", "a");
+    let listen = || TcpListener::bind((address, 0)).unwrap();
+    let listener = stage.world.pods[0].netns.enter(listen).unwrap();
+    let to = listener.local_addr().unwrap();
+    let connect = |stage: &Stage, timeout| {
+        let netns = &stage.world.pods[1].netns;
+        netns
+            .enter(|| TcpStream::connect_timeout(&to, timeout))
+            .unwrap()
+    };
+    let open = |stage: &Stage| {
+        (
+            connect(stage, REPLY_TIMEOUT).unwrap(),
+            listener.accept().unwrap().0,
+        )
+    };
+    let close = |(mut client, mut server): (TcpStream, TcpStream)| {
+        server.write_all(b"bye").unwrap();
+        drop(server);
+        let mut rest = String::new();
+        client.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
+        client.read_to_string(&mut rest).unwrap();
+        assert_eq!(rest, "bye");
+    };
+    let [first, second] = [open(&stage), open(&stage)];
+
+    let mut tombstone = stage.cluster.pods[0].clone();
+    let name = tombstone_name(&ObjectName::new("x", "a"), 1).name;
+    tombstone.metadata.name = Some(name.clone());
+    stage.model.upsert_pod(&tombstone);
+    stage.model.remove_pod("x", "a");
+    stage.write();
+    close(first);
+
+    // The model of the client's node has neither the sandbox nor its policy.
+    stage.remove_policy("x", "server");
+    stage.write();
+    stage.model.detach(address.into());
+    stage.model.remove_pod("x", &name);
+    stage.model.upsert_pod(&tombstone);
+    let delta = stage.model.take_delta();
+    let datapath = stage.world.datapath();
+    datapath.apply_policy(&delta, stage.model.state()).unwrap();
+
+    let denials = counter(&stage.world, Metric::DropEgressPolicy);
+    connect(&stage, Duration::from_millis(300)).unwrap_err();
+    assert!(counter(&stage.world, Metric::DropEgressPolicy) > denials);
+    close(second);
 }
 
 #[test]
@@ -139,7 +210,7 @@ fn fragments_and_errors_of_allowed_flows_pass() {
     );
 }
 
-fn ping(stream: &mut std::net::TcpStream) -> std::io::Result<()> {
+fn ping(stream: &mut TcpStream) -> std::io::Result<()> {
     stream.write_all(b"ping")?;
     stream.read_exact(&mut [0; 4])
 }

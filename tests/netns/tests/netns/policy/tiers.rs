@@ -124,6 +124,7 @@ fn a_new_daemon_does_not_commit_what_its_predecessor_has_staged() {
     let [before, after] = [address.into(), other].map(ids).map(|it| Peer {
         identity: it.identity,
         namespace: it.namespace,
+        is_deleted: 0,
     });
     let staged = Versioned {
         since: version.parse::<u64>().unwrap() + 1,
