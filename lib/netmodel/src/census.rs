@@ -3,10 +3,17 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, Taint};
 use sha2::{Digest as _, Sha256};
 
 use crate::ZONE;
+
+/// The label that says whether a Node runs clients of Services, as `true` or `false`.
+pub const RUNS_CLIENTS: &str = "network.skep.io/runs-clients";
+/// Topology hints leave out the nodes with this label too.
+const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+/// The prefix of the taints for a node's conditions, and for cordoning. Its pods keep running.
+const CONDITION_TAINTS: &str = "node.kubernetes.io/";
 
 /// The hash of a node's name, as in the network stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,8 +23,15 @@ pub struct NodeId([u8; 8]);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Census {
     nodes: BTreeMap<NodeId, Site>,
-    /// The number of nodes in each zone.
-    zones: BTreeMap<ZoneId, u32>,
+    zones: BTreeMap<ZoneId, Count>,
+    total: Count,
+}
+
+/// A number of ready nodes, and how many of them run clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Count {
+    ready: u32,
+    with_clients: u32,
 }
 
 /// The hash of a zone's name.
@@ -27,16 +41,17 @@ type ZoneId = [u8; 8];
 struct Site {
     zone: Option<ZoneId>,
     address: Option<IpAddr>,
+    runs_clients: bool,
 }
 
-/// A node or a zone, with its number of ready nodes.
+/// A node or a zone, with its number of nodes that have demand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Area {
     id: [u8; 8],
     pub(crate) nodes: u32,
 }
 
-/// The areas of a node. It is in none unless it is ready.
+/// The areas of a node. It is in none unless it is ready, and is none itself unless it has demand.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Areas {
     pub(crate) node: Option<Area>,
@@ -80,6 +95,7 @@ impl Census {
                 address: addresses
                     .filter(|it| it.type_ == "InternalIP")
                     .find_map(|it| it.address.parse().ok()),
+                runs_clients: runs_clients(node),
             });
         self.set(node, site)
     }
@@ -94,44 +110,92 @@ impl Census {
         self.nodes.get(&node)?.address
     }
 
+    /// The number of nodes that have demand.
     pub(crate) fn nodes(&self) -> u32 {
-        self.nodes.len() as u32
+        self.demand(self.total)
     }
 
     pub(crate) fn areas(&self, node: NodeId) -> Areas {
         let Some(site) = self.nodes.get(&node) else {
             return Areas::default();
         };
-        let zone = site.zone.and_then(|id| {
-            Some(Area {
-                id,
-                nodes: *self.zones.get(&id)?,
-            })
-        });
-        Areas {
-            node: Some(Area {
-                id: node.0,
-                nodes: 1,
-            }),
-            zone,
+        let area = |id, count| Area {
+            id,
+            nodes: self.demand(count),
+        };
+        let zone = site
+            .zone
+            .and_then(|id| Some(area(id, *self.zones.get(&id)?)));
+        let node = Some(area(node.0, site.count())).filter(|area| area.nodes > 0);
+        Areas { node, zone }
+    }
+
+    fn demand(&self, count: Count) -> u32 {
+        // If every node is reserved, the clients run on such nodes.
+        if self.total.with_clients == 0 {
+            count.ready
+        } else {
+            count.with_clients
         }
     }
 
     fn set(&mut self, node: &Node, site: Option<Site>) -> bool {
         let id = NodeId::of(node.metadata.name.as_deref().unwrap_or_default());
         let former = self.nodes.remove(&id);
-        self.nodes.extend(site.map(|site| (id, site)));
-        // A zone is forgotten with its last node.
-        if let Some(zone) = former.and_then(|site| site.zone)
-            && let Some(nodes @ 2..) = self.zones.remove(&zone)
-        {
-            self.zones.insert(zone, nodes - 1);
+        if let Some(former) = former {
+            self.recount(former, u32::saturating_sub);
         }
-        if let Some(zone) = site.and_then(|site| site.zone) {
-            *self.zones.entry(zone).or_default() += 1;
+        if let Some(site) = site {
+            self.nodes.insert(id, site);
+            self.recount(site, u32::saturating_add);
         }
         former != site
     }
+
+    /// Adds a node to the counts, or subtracts it.
+    fn recount(&mut self, site: Site, operation: fn(u32, u32) -> u32) {
+        let change = site.count();
+        let changed = |count: Count| Count {
+            ready: operation(count.ready, change.ready),
+            with_clients: operation(count.with_clients, change.with_clients),
+        };
+        self.total = changed(self.total);
+
+        let Some(zone) = site.zone else { return };
+        let count = changed(self.zones.remove(&zone).unwrap_or_default());
+        // A zone is forgotten with its last node.
+        if count.ready > 0 {
+            self.zones.insert(zone, count);
+        }
+    }
+}
+
+impl Site {
+    fn count(self) -> Count {
+        Count {
+            ready: 1,
+            with_clients: self.runs_clients.into(),
+        }
+    }
+}
+
+/// Whether ordinary pods run on a node. They do not if a taint or the control plane reserves it,
+/// unless [`RUNS_CLIENTS`] says otherwise.
+pub fn runs_clients(node: &Node) -> bool {
+    let label = |name| node.metadata.labels.as_ref()?.get(name);
+    if let Some(stated) = label(RUNS_CLIENTS).and_then(|text| text.parse().ok()) {
+        return stated;
+    }
+
+    let repels_pods = |taint: &Taint| {
+        matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute")
+            && !taint.key.starts_with(CONDITION_TAINTS)
+    };
+    let mut taints = node
+        .spec
+        .iter()
+        .flat_map(|spec| spec.taints.iter().flatten());
+    label(CONTROL_PLANE).is_none() && !taints.any(repels_pods)
 }
 
 fn hash(name: &str) -> [u8; 8] {

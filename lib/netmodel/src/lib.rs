@@ -57,7 +57,7 @@ mod workload;
 
 pub use adjust::Adjustments;
 pub use backups::Backups;
-pub use census::{Census, NodeId};
+pub use census::{Census, NodeId, RUNS_CLIENTS, runs_clients};
 pub use edit::Edit;
 pub use encryption::{
     Encryption, Keys, PublicKey, WIREGUARD_DEVICES, WIREGUARD_KEYS, WIREGUARD_POD_RANGES,

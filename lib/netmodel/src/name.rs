@@ -58,7 +58,7 @@ pub struct PortName {
     pub service: ObjectName,
     /// Name of the port; empty if it has none.
     pub port: String,
-    /// Whether the port has two lists, and this is that of the external traffic policy.
+    /// Whether the port has two lists, and this is the one for clients outside the cluster.
     pub external: bool,
     /// Whether it has IPv6 addresses. Each family has its own list.
     pub v6: bool,

@@ -42,7 +42,7 @@ pub struct Tiers {
     classes: BTreeMap<Class, usize>,
     /// This node's areas.
     own: Areas,
-    /// The ready nodes of the cluster.
+    /// The nodes of the cluster that have demand.
     nodes: u32,
     prefer: Option<Prefer>,
 }

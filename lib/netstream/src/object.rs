@@ -26,8 +26,8 @@ use prost::Message as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skep_netmodel::{
-    AUDIT, ClusterNetworkPolicy, HAS_POLICIES, ON_OTHER_NODE, ObjectName, SNAT_ADDRESSES,
-    WIREGUARD_KEYS, WIREGUARD_POD_RANGES, WIREGUARD_ROTATE,
+    AUDIT, ClusterNetworkPolicy, HAS_POLICIES, ON_OTHER_NODE, ObjectName, RUNS_CLIENTS,
+    SNAT_ADDRESSES, WIREGUARD_KEYS, WIREGUARD_POD_RANGES, WIREGUARD_ROTATE, runs_clients,
 };
 
 use crate::entry::{Key, hash};
@@ -201,6 +201,7 @@ impl Streamed for Node {
                 .filter_map(|key| Some((key.to_owned(), annotation(key)?)))
                 .collect(),
             zone: self.labels().get(skep_netmodel::ZONE).map(cut),
+            has_no_clients: !runs_clients(self),
         };
         Some(node.encode_to_vec().into())
     }
@@ -212,8 +213,11 @@ impl Streamed for Node {
             is_ready,
             annotations,
             zone,
+            has_no_clients,
         } = v1::Node::decode(value).ok()?;
-        let labels = zone.map(|zone| [(skep_netmodel::ZONE.to_owned(), zone)].into());
+        let zone = zone.map(|zone| (skep_netmodel::ZONE.to_owned(), zone));
+        let clients = has_no_clients.then(|| (RUNS_CLIENTS.to_owned(), false.to_string()));
+        let labels = Some(zone.into_iter().chain(clients).collect());
         let addresses = addresses.into_iter().map(|address| NodeAddress {
             address,
             type_: INTERNAL_IP.to_owned(),

@@ -50,9 +50,10 @@
     network.skep.io/wait-for-nodes: ["Pod", "`false` stops the pod from waiting for other nodes during [rollouts](../guides/networking/rollouts.md)."]
     network.skep.io/wireguard-rotate: ["Node", "`true` rotates the node's [WireGuard key](../guides/networking/encryption.md). The node removes the annotation."]
 - title: Labels
-  text: "You set only `network.skep.io/service-proxy`. See [Existing clusters](../getting-started/existing-clusters.md)."
+  text: "You set only `network.skep.io/runs-clients`, and `network.skep.io/service-proxy`. For that, see [Existing clusters](../getting-started/existing-clusters.md)."
   names:
     network.skep.io/mode: ["DaemonSet", "The mode in which the Helm chart is installed."]
+    network.skep.io/runs-clients: ["Node", "`true` or `false`: whether the node counts as demand for [nearby backends](../guides/networking/tiers.md#nearby-backends). By default, its taints and its role decide."]
     network.skep.io/service-proxy: ["Node", "`skep` makes Skep take over the node's Services from kube-proxy."]
     network.skep.io/serving: ["Node", "`true` once the node no longer needs kube-proxy."]
     skep.io/address-election: ["Lease", "Marks the Leases that elect a node for each announced address."]

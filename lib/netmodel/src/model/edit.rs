@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::specs::is_split;
+use super::specs::lists_of;
 use super::{Change, Model, Outcome};
 use crate::adjust::Overlay;
 use crate::candidates::{Candidates, SliceKey};
 use crate::edit::{EDITED_BACKENDS_MIN, Edit, differences};
 use crate::service::Port;
 use crate::tiers::{Member, Tiers};
-use crate::traffic::{Hints, Locality, Policy};
+use crate::traffic::{Hints, Locality};
 use crate::{Backend, BackendState, ObjectName, PortName, ServiceSpec};
 
 /// A large Service as of its last computation. Only its and its backup's slices have changed since.
@@ -157,13 +157,9 @@ impl Model {
                 local.extend(here.map(|(one, _)| one.address));
             }
 
-            let is_split = is_split(decoded, port);
-            for policy in [Policy::Cluster, Policy::Local]
-                .into_iter()
-                .filter(|it| is_split || *it == port.internal)
-            {
+            for list in lists_of(decoded, port) {
                 let name = PortName {
-                    external: is_split && policy == port.external,
+                    external: list.is_external,
                     ..port.name.clone()
                 };
                 // Other Services may have taken all its frontends.
@@ -171,9 +167,9 @@ impl Model {
                     continue;
                 };
                 let edit = if let Some(tiers) = &specs[at].tiers {
-                    let ranking = context.ranking(port, policy, hints, *backups);
+                    let ranking = context.ranking(port, list, hints, *backups);
                     // A new ranking changes every member.
-                    if ranking != context.ranking(port, policy, &before.0, before.1) {
+                    if ranking != context.ranking(port, list, &before.0, before.1) {
                         return None;
                     }
                     let members = [0, 1]
@@ -184,9 +180,9 @@ impl Model {
                         &differences(&members.map(BTreeSet::from_iter)),
                     )
                 } else {
-                    let parts = own
-                        .each_ref()
-                        .map(|it| BTreeSet::from_iter(hints.select(policy, it.iter().copied())));
+                    let parts = own.each_ref().map(|it| {
+                        BTreeSet::from_iter(hints.select(list.policy, it.iter().copied()))
+                    });
                     (parts[0] != parts[1]).then(|| Edit::new(&specs[at], differences(&parts), None))
                 };
                 edits.extend(edit.map(|edit| (at, edit)));

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use super::specs::is_split;
+use super::specs::lists_of;
 use super::{Model, Outcome};
 use crate::candidates::Candidates;
 use crate::service::Decoded;
 use crate::spec::table_size;
+use crate::traffic::Policy;
 use crate::{Cause, ObjectName, Problem};
 
 /// Table entries for the Services of one namespace on a node. A frontend or a source range counts
@@ -108,10 +109,11 @@ pub(super) fn entries<'a>(
         };
         let backends = backends * backend_entries;
 
-        let specs = if is_split(service, port) { 2 } else { 1 };
-        // The second table is only for this node's backends, and usually small.
-        total += (specs * (frontends * FRONTEND_ENTRIES + backends) + slots.div_ceil(MAGLEV_SLOTS))
-            as u64;
+        let specs = lists_of(service, port).count();
+        // A second table that is only for this node's backends is usually small.
+        let whole = lists_of(service, port).filter(|list| list.policy == Policy::Cluster);
+        let tables = whole.count().max(1) * slots.div_ceil(MAGLEV_SLOTS);
+        total += (specs * (frontends * FRONTEND_ENTRIES + backends) + tables) as u64;
         if total > SERVICE_ENTRIES_MAX {
             break;
         }

@@ -14,6 +14,14 @@ use crate::spec::{Backend, BackendState, Frontend, HealthCheck, Scope, ServiceSp
 use crate::traffic::{Hints, Locality, Policy};
 use crate::{Cause, ObjectName, PortName, Problem};
 
+/// A list of backends of a port, which becomes a spec.
+#[derive(Clone, Copy)]
+pub(super) struct List {
+    /// See [`PortName::external`].
+    pub(super) is_external: bool,
+    pub(super) policy: Policy,
+}
+
 impl Model {
     /// Computes the specs of a Service or a pod, and of those that gain or lose room or an address
     /// by it. No two specs have the same frontend afterwards, even if Services are deferred.
@@ -188,12 +196,28 @@ impl Model {
     }
 }
 
-/// Whether the backends depend on the frontend or the client.
-pub(super) fn is_split(service: &Decoded, port: &Port) -> bool {
-    [port.internal, port.external].contains(&Policy::Local)
-        && service
-            .frontends(port)
-            .any(|frontend| !frontend.address.is_internal())
+/// The lists of a port. It has two if the backends depend on the frontend or the client.
+pub(super) fn lists_of(service: &Decoded, port: &Port) -> impl Iterator<Item = List> + use<> {
+    let is_uniform = port.internal == Policy::Cluster
+        && port.external == Policy::Cluster
+        && port.options.prefer.is_none();
+    let is_exposed = |frontend: Frontend| !frontend.address.is_internal();
+    let is_split = !is_uniform && service.frontends(port).any(is_exposed);
+
+    let inside = List {
+        is_external: false,
+        // With a local external policy, clients inside still reach any backend at those frontends.
+        policy: if is_split && port.external == Policy::Local {
+            Policy::Cluster
+        } else {
+            port.internal
+        },
+    };
+    let outside = List {
+        is_external: true,
+        policy: port.external,
+    };
+    std::iter::once(inside).chain(is_split.then_some(outside))
 }
 
 /// Addresses of active backends on this node.
@@ -223,7 +247,7 @@ pub(super) fn backends_of(port: &Port, slices: &[Candidates]) -> Vec<(Backend, L
     best
 }
 
-/// One spec for each traffic policy in use. The internal policy applies to the cluster IP, and the
+/// One spec for each list of a port. The internal policy applies to the cluster IP, and the
 /// external one to the other frontends. There, clients inside the cluster reach any backend.
 fn specs_of(
     service: &Decoded,
@@ -232,14 +256,15 @@ fn specs_of(
     context: TierContext<'_>,
 ) -> Vec<ServiceSpec> {
     let best = backends_of(port, slices);
-    let spec = |external: bool, policy: Policy, mut frontends: Vec<Frontend>| {
+    let spec = |list: List, mut frontends: Vec<Frontend>| {
         frontends.shrink_to_fit();
-        let mut backends = Hints::of(best.iter().copied()).select(policy, best.iter().copied());
+        let mut backends =
+            Hints::of(best.iter().copied()).select(list.policy, best.iter().copied());
         backends.sort_unstable();
         backends.shrink_to_fit();
         let mut spec = ServiceSpec {
             name: PortName {
-                external,
+                external: list.is_external,
                 ..port.name.clone()
             },
             protocol: port.protocol,
@@ -252,36 +277,28 @@ fn specs_of(
             sources: service.sources(port).collect(),
             options: port.options,
         };
-        context.add_tiers(&mut spec, port, policy, &best);
+        context.add_tiers(&mut spec, port, list, &best);
         spec
     };
-    if !is_split(service, port) {
-        return vec![spec(
-            false,
-            port.internal,
-            service.frontends(port).collect(),
-        )];
-    }
+    let lists = Vec::from_iter(lists_of(service, port));
+    let [inside, outside] = lists[..] else {
+        return vec![spec(lists[0], service.frontends(port).collect())];
+    };
 
-    let policy_of = |frontend: &Frontend| match frontend.scope {
-        _ if frontend.address.is_internal() => port.internal,
-        Scope::External => port.external,
-        Scope::Internal => Policy::Cluster,
+    let is_inside = |frontend: &Frontend| match frontend.scope {
+        _ if frontend.address.is_internal() => inside.policy == port.internal,
+        Scope::Internal => inside.policy == Policy::Cluster,
+        Scope::External => false,
     };
     // Each external frontend gets a twin for clients inside the cluster.
     let scopes = |frontend: Frontend| {
-        let inside = Frontend {
+        let twin = Frontend {
             scope: Scope::Internal,
             ..frontend
         };
-        std::iter::once(frontend).chain((!frontend.address.is_internal()).then_some(inside))
+        std::iter::once(frontend).chain((!frontend.address.is_internal()).then_some(twin))
     };
-    let with_policy = |policy| {
-        let frontends = service
-            .frontends(port)
-            .flat_map(scopes)
-            .filter(|frontend| policy_of(frontend) == policy);
-        spec(policy == port.external, policy, frontends.collect())
-    };
-    [Policy::Cluster, Policy::Local].map(with_policy).into()
+    let frontends = service.frontends(port).flat_map(scopes);
+    let (for_inside, for_outside) = frontends.partition(is_inside);
+    vec![spec(inside, for_inside), spec(outside, for_outside)]
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Service;
 use skep_balancing::{BACKUP, Prefer};
 
-use super::specs::{backends_of, local_backends};
+use super::specs::{List, backends_of, local_backends};
 use super::{Model, Outcome};
 use crate::adjust::Overlay;
 use crate::backups::{BACKUP_USERS_MAX, Backups};
@@ -123,7 +123,7 @@ impl TierContext<'_> {
         self,
         spec: &mut ServiceSpec,
         port: &Port,
-        policy: Policy,
+        list: List,
         all: &[(Backend, Locality)],
     ) {
         if !spec.options.has_tiers() {
@@ -138,7 +138,7 @@ impl TierContext<'_> {
 
         let ranking @ Ranking {
             prefer, has_backup, ..
-        } = self.ranking(port, policy, &hints, backup.len());
+        } = self.ranking(port, list, &hints, backup.len());
         // Without a preference, the spec must not change with the nodes.
         let (own, nodes) = if prefer.is_some() {
             (self.own(), self.census.nodes())
@@ -158,19 +158,16 @@ impl TierContext<'_> {
     }
 
     /// `hints` count the Service's own backends, and `backups` those of its backup.
-    pub(super) fn ranking(
-        self,
-        port: &Port,
-        policy: Policy,
-        hints: &Hints,
-        backups: usize,
-    ) -> Ranking {
+    pub(super) fn ranking(self, port: &Port, list: List, hints: &Hints, backups: usize) -> Ranking {
+        let policy = list.policy;
         // A UDP flow keeps any listed backend, so it would never leave a backup that stands by.
         let can_fail_over =
             port.protocol != Protocol::Udp && (policy == Policy::Cluster || !hints.has_remote());
-        // Traffic policies and hints win over a preference, which also needs this node to be ready.
-        let has_choice =
-            policy == Policy::Cluster && hints.allow_all() && self.own().node.is_some();
+        // Connections that are not counted as demand go to all backends alike. Those from outside
+        // may all enter at one node, and would overload its zone.
+        let is_demand = !list.is_external && self.own().node.is_some();
+        // Traffic policies and hints win over a preference.
+        let has_choice = is_demand && policy == Policy::Cluster && hints.allow_all();
         let has_backup = backups > 0 && (can_fail_over || !hints.has_active());
         Ranking {
             policy,

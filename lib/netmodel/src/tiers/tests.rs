@@ -53,6 +53,15 @@ fn set_endpoints(model: &mut Model, service: &str, endpoints: &[Value]) -> Outco
 
 /// The model of one node. `zones` has the zone of each node, and `nodes` the node of each backend.
 fn near(prefer: &str, own: usize, zones: &[u8], nodes: &[usize]) -> Model {
+    near_with_taints(prefer, own, (zones, &[]), nodes)
+}
+
+fn near_with_taints(
+    prefer: &str,
+    own: usize,
+    (zones, tainted): (&[u8], &[usize]),
+    nodes: &[usize],
+) -> Model {
     let mut model = Model::new(NodeIdentity {
         name: own.to_string(),
         ..NodeIdentity::default()
@@ -72,7 +81,10 @@ fn near(prefer: &str, own: usize, zones: &[u8], nodes: &[usize]) -> Model {
     for (node, zone) in zones.iter().enumerate() {
         let metadata = json!({"name": node.to_string(), "labels": {ZONE: zone.to_string()}});
         let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
-        census.upsert(&from_value(json!({"metadata": metadata, "status": status})).unwrap());
+        let taint = json!({"key": "reserved", "effect": "NoSchedule"});
+        let spec = json!({"taints": Vec::from_iter(tainted.contains(&node).then_some(taint))});
+        let node = json!({"metadata": metadata, "spec": spec, "status": status});
+        census.upsert(&from_value(node).unwrap());
     }
     model.replace_census(Arc::new(census));
     model
@@ -146,30 +158,70 @@ fn only_the_excess_spills_and_an_ejection_lowers_the_capacity() {
     assert_eq!(percents(&uneven, &[]), "node 33, zone 33, cluster 33");
 }
 
+#[test]
+fn only_nodes_that_run_clients_have_demand() {
+    let shares = |own, tainted: &[usize]| {
+        percents(
+            &near_with_taints("zone", own, (&[0, 1, 0], tainted), &[0, 1]),
+            &[],
+        )
+    };
+    assert_eq!(shares(0, &[]), "zone 75, cluster 25");
+    assert_eq!(shares(0, &[2]), "zone 100, cluster 0");
+    assert_eq!(shares(1, &[2]), "zone 100, cluster 0");
+    assert_eq!(shares(2, &[2]), "cluster 100");
+    assert_eq!(shares(0, &[0, 1, 2]), shares(0, &[]));
+}
+
+#[test]
+fn clients_outside_get_all_backends_alike() {
+    let mut model = near("zone", 0, &[0, 1], &[0, 1]);
+    let exposed = json!({
+        "type": "NodePort",
+        "externalIPs": ["192.0.2.1"],
+        "ports": [{"port": 80, "nodePort": 30_080}],
+    });
+    model.upsert_service(&service("web", json!({PREFER: "zone"}), exposed));
+
+    let mut lists = Vec::new();
+    for spec in model.specs() {
+        let frontends = Vec::from_iter(spec.frontends.iter().map(ToString::to_string));
+        let weights = Vec::from_iter(spec.active().map(|it| it.weight));
+        lists.push(format!("{}: {weights:?}", frontends.join(", ")));
+    }
+    let expected = [
+        "10.96.0.10:80, 192.0.2.1:80 inside, node:30080 inside: [200]",
+        "192.0.2.1:80, node:30080: [100, 100]",
+    ];
+    assert_eq!(lists, expected);
+}
+
 proptest! {
     #[test]
     fn loads_are_equal_and_no_more_crosses_zones_than_must(
         prefer in "node|zone",
         zones in prop::collection::vec(0_u8..3, 1..7),
         nodes in prop::collection::vec(0_usize..7, 1..20),
+        tainted in prop::collection::vec(1_usize..7, 0..3),
     ) {
+        let clients = Vec::from_iter((0..zones.len()).filter(|node| !tainted.contains(node)));
         let nodes = Vec::from_iter(nodes.iter().map(|node| node % zones.len()));
         let mut loads = vec![0.0; nodes.len()];
         let mut crossing = 0.0;
-        for (own, zone) in zones.iter().enumerate() {
-            let model = near(&prefer, own, &zones, &nodes);
+        for &own in &clients {
+            let model = near_with_taints(&prefer, own, (&zones, &tainted), &nodes);
             let spec = model.specs().next().unwrap();
             let hosts = active(&model, &[]);
             let slots = (spec.slots().next().unwrap() as usize).max(hosts.len());
             for slot in weighted_round_robin(&Vec::from_iter(spec.active().map(|it| it.weight))).take(slots) {
                 let host = hosts[usize::from(slot)];
-                let share = 1.0 / (slots * zones.len()) as f64;
+                let share = 1.0 / (slots * clients.len()) as f64;
                 loads[host] += share * nodes.len() as f64;
-                crossing += if zones[nodes[host]] == *zone { 0.0 } else { share };
+                crossing += if zones[nodes[host]] == zones[own] { 0.0 } else { share };
             }
         }
         prop_assert!(loads.iter().all(|load: &f64| (load - 1.0).abs() < 0.03), "{loads:?}");
-        let demand = |zone| zones.iter().filter(|it| **it == zone).count() as f64 / zones.len() as f64;
+        let demand = |zone| clients.iter().filter(|it| zones[**it] == zone).count() as f64 / clients.len() as f64;
         let capacity = |zone| nodes.iter().filter(|it| zones[**it] == zone).count() as f64 / nodes.len() as f64;
         let least: f64 = (0..3_u8).map(|zone| (demand(zone) - capacity(zone)).max(0.0)).sum();
         prop_assert!(crossing < least + 0.01, "{crossing} for {least}");

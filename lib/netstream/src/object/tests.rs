@@ -296,3 +296,31 @@ fn a_restored_pod_has_its_host_ports_and_says_if_it_is_remote() {
         assert_eq!(pod.spec.unwrap().containers[0].ports, Some(vec![expected]));
     }
 }
+
+#[test]
+fn a_restored_node_says_whether_it_runs_clients() {
+    let taint = |key, effect| json!([{"key": key, "effect": effect}]);
+    let control_plane = "node-role.kubernetes.io/control-plane";
+    for (labels, taints, expected) in [
+        (json!({}), json!([]), true),
+        (json!({}), taint("gpu", "NoSchedule"), false),
+        (json!({}), taint("gpu", "NoExecute"), false),
+        (json!({}), taint("gpu", "PreferNoSchedule"), true),
+        (
+            json!({}),
+            taint("node.kubernetes.io/unschedulable", "NoSchedule"),
+            true,
+        ),
+        (json!({control_plane: ""}), json!([]), false),
+        (
+            json!({RUNS_CLIENTS: "true"}),
+            taint("gpu", "NoSchedule"),
+            true,
+        ),
+        (json!({RUNS_CLIENTS: "false"}), json!([]), false),
+    ] {
+        let node = json!({"metadata": {"labels": labels}, "spec": {"taints": taints}});
+        let restored = restored::<Node>(&from_value(node.clone()).unwrap());
+        assert_eq!(runs_clients(&restored), expected, "{node}");
+    }
+}

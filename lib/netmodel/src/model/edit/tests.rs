@@ -144,7 +144,8 @@ fn a_replaced_endpoint_is_an_edit_of_two_backends_at_any_size() {
                 Vec::from_iter(edit.ends()),
                 [99, 109].map(|host| end(false, net, host))
             );
-            assert_eq!(changes, [Change::Set(Arc::clone(&edit.next))]);
+            let edited = edits.iter().map(|it| Change::Set(Arc::clone(&it.next)));
+            assert_eq!(changes, Vec::from_iter(edited));
             if let Some((former, next)) =
                 edit.former.tiers.as_deref().zip(edit.next.tiers.as_deref())
             {
