@@ -7,7 +7,7 @@ use aya_ebpf::bindings::BPF_NOEXIST;
 use skep_abi::{
     BackendKey, CT_COUNTERS, CT_TICK_BITS, CtEntry, CtEntryFlags, CtKind, CtRow, CtState, CtStatus,
     CtStatusFlags, CtVerdict, CtWindows, Ip, Metric, PROTO_TCP, SegmentFlags, Tuple, ZONE_NODE,
-ZONE_RETIRED,
+    ZONE_RETIRED,
 };
 use skep_global::global;
 use skep_logic::{
