@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use skep_bpf::{Datapath, Sender, WaitEvent, WaitingPacket};
+use skep_bpf::{Datapath, WaitEvent, WaitingPacket};
 use skep_netmodel::ObjectName;
 use skep_netstream::v1::Kind;
 use skep_netstream::{Client, Replica, Sink as _, WAKES_MAX};
