@@ -41,7 +41,7 @@ pub(crate) fn check(checkout: &Path) -> Result<()> {
         "grep",
         "--untracked",
         "-lE",
-        "discovery::(v1|[{])",
+        "discovery::v1|api::discovery",
         "--",
         "*.rs",
     ]);
