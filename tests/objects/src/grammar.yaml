@@ -106,7 +106,7 @@ annotations:
   - {kinds: [Node], prefix: ingress.skep.io/, groups: [{proxy: <any>, sockets: <any>}]}
   - kinds: [Node, Namespace]
     prefix: network.skep.io/
-    groups: [{wireguard-key-0: <any>, wireguard-key-1: <any>, wireguard-rotate: <any>, wireguard-pod-ranges: <ranges>, snat-addresses: <ranges>, has-policies: <any>}]
+    groups: [{wireguard-key-0: <any>, wireguard-key-1: <any>, wireguard-rotate: <any>, wireguard-pod-ranges: <ranges>, snat-addresses: <ranges>, has-policies: <any>, runs-clients: true|false}]
   - kinds: [Lease, ConfigMap]
     prefix: ""
     groups:
