@@ -29,6 +29,8 @@ pub struct Plan {
     pub removed_names: Vec<u32>,
     /// Removed backends whose connections must end or move.
     pub removed_backends: Vec<Backend>,
+    /// Whether a list may have lost a backend, whatever becomes of its connections.
+    pub may_unlist_backends: bool,
     /// Listed backends that UDP flows must leave. Their entries stay, for late replies.
     pub draining_backends: Vec<Backend>,
     /// Ranges of backends that are free a grace period after the services were written.

@@ -5,7 +5,7 @@
 //! daemon goes on where the last one has stopped.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -118,18 +118,23 @@ impl Datapath {
         Ok(reset)
     }
 
-    /// Reads the whole table, but only while there are orphans, or after a Service has changed.
+    /// Reads the whole table, but only while there are orphans, or after a backend was removed.
     fn find_orphans(&self) -> Result<Vec<Connection>, Error> {
         let mut state = self.state();
         // During a migration, the tables are incomplete.
         if state.migration.is_some() || !std::mem::take(&mut state.may_have_orphans) {
             return Ok(Vec::new());
         }
+        let services = state.tables.services();
+        let names: HashMap<_, _> = services.map(|(name, id)| (id, name.to_owned())).collect();
         drop(state);
 
         let mut listed = HashMap::new();
         let found = open_connections(&self.inspect(), |row, entry| {
-            let addresses = || self.state().tables.backend_addresses(entry.service);
+            let addresses = || match names.get(&entry.service) {
+                Some(name) => self.state().tables.backend_addresses(name),
+                None => HashSet::new(),
+            };
             entry.kind == CtKind::SERVICE
                 && (row.status.flags.contains(CtStatusFlags::ENDED)
                     || !listed

@@ -106,7 +106,7 @@ impl Datapath {
             state.removed_backends.extend(removed);
             let draining = plan.draining_backends.iter().map(RemovedBackend::of_row);
             state.draining_backends.extend(draining);
-            state.may_have_orphans |= plan.ops() > 0;
+            state.may_have_orphans |= plan.may_unlist_backends;
             state.udp_changed |= plan.affects_udp();
             Ok(plan)
         })?;

@@ -108,6 +108,7 @@ impl State {
         self.grace = fresh.grace;
         self.rows = fresh.rows;
         self.maglev = fresh.maglev;
+        self.may_have_orphans = true;
         Ok(())
     }
 }

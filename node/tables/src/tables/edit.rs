@@ -100,9 +100,9 @@ impl Tables {
         Ok(plan)
     }
 
-    /// The addresses of a service's backends; none if no service has the id.
-    pub fn backend_addresses(&self, id: u32) -> HashSet<Ip> {
-        let Some((name, entry)) = self.services.iter().find(|(_, entry)| entry.id == id) else {
+    /// The addresses of a service's backends; none if there is no such service.
+    pub fn backend_addresses(&self, name: &str) -> HashSet<Ip> {
+        let Some(entry) = self.services.get(name) else {
             return HashSet::new();
         };
         let edited = self.lists.by_name.get(name);
@@ -243,6 +243,7 @@ impl Tables {
         let swept = gone.filter(|row| is_swept(row, edit.next.options.reset));
         plan.removed_backends
             .extend(swept.map(|row| entry.as_removed(&row)));
+        plan.may_unlist_backends |= !edit.removed.is_empty();
         plan.draining_backends
             .extend(entry.draining(&edit.next, &list.rows));
 
