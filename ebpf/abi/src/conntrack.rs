@@ -215,6 +215,10 @@ flags! {
     }
 }
 
+/// The mark of the RSTs that the daemon sends for an end of a connection (ADR 373). It has neither
+/// of kube-proxy's bits, 0x4000 and 0x8000.
+pub const MARK_RESET: u32 = 0x736b_3072;
+
 /// Value of `CT_INDEX`: one direction of a connection.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -26,13 +26,11 @@ pub struct SessionKey {
 }
 
 /// Value of `SESSIONS`. It is changed in place, and so is not sealed. Instead, readers check the
-/// connections against `CONNTRACK`, and the frontend against `SVC`.
+/// connections against `CONNTRACK`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Session {
-    /// The address that the latest tracked connection has called.
-    pub frontend: Ip,
-    /// That connection's [`crate::CtEntry::ifindex`].
+    /// The [`crate::CtEntry::ifindex`] of the latest tracked connection.
     pub ifindex: u32,
     /// Established TCP connections that were translated at the socket.
     pub sockets: i32,
@@ -59,6 +57,6 @@ pub struct CtRef {
 
 layout! {
     SessionKey = 32,
-    Session = 72,
+    Session = 56,
     CtRef = 8,
 }

@@ -138,7 +138,7 @@ fn advance_tcp(status: &mut CtStatus, effect: SegmentFlags, entry_flags: CtEntry
 
 /// Ticks since the last packet. Negative if another CPU has read the clock a moment later.
 #[inline(always)]
-const fn idle_ticks(status: CtStatus, now: u32) -> i32 {
+pub(crate) const fn idle_ticks(status: CtStatus, now: u32) -> i32 {
     now.wrapping_sub(status.seen).cast_signed()
 }
 

@@ -46,9 +46,9 @@ pub use sctp::crc32c_multiply;
 pub use service::{
     Action, BackendTables, Call, Caller, Client, Decision, Deferral, FrontendTables, History,
     Liveness, Query, Recalled, Socket, Tables, Target, Trie, choose, decide, decide_call,
-    decide_first_datagram, deferral, find, follow_affinity, has_sessions, is_any_node,
-    is_deterministic, is_in_place, is_same, is_service_address, is_session_open, is_sticky,
-    join_session, keep, less_loaded, liveness, lookup, place, recall_affinity, select,
+    decide_first_datagram, deferral, find, follow_affinity, is_any_node, is_deterministic,
+    is_in_place, is_same, is_service_address, is_sticky, join_session, joins_session, keep,
+    less_loaded, liveness, lookup, place, recall_affinity, select, session_liveness,
     store_affinity, usable,
 };
 pub use watch::{is_wanted, latency_bucket};

@@ -28,7 +28,7 @@ pub use self::backend::{
 };
 pub use self::frontend::{FrontendTables, Trie, find, is_any_node, is_service_address, lookup};
 pub use self::session::{
-    Liveness, decide_first_datagram, has_sessions, is_session_open, join_session, liveness,
+    Liveness, decide_first_datagram, join_session, joins_session, liveness, session_liveness,
 };
 pub use self::socket::{Action, Call, Deferral, Socket, decide_call, deferral};
 

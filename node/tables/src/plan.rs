@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use skep_abi::{Backend, MaglevRow, MapSpec, PROTO_UDP, Svc, SvcKey};
+use skep_abi::{Backend, Ip, MaglevRow, MapSpec, PROTO_UDP, Svc, SvcKey};
 
 use crate::Range;
 use crate::raw::RawEntry;
@@ -29,8 +29,9 @@ pub struct Plan {
     pub removed_names: Vec<u32>,
     /// Removed backends whose connections must end or move.
     pub removed_backends: Vec<Backend>,
-    /// Whether a list may have lost a backend, whatever becomes of its connections.
-    pub may_unlist_backends: bool,
+    /// The service ids and addresses of the backends that lists may have lost, whatever becomes of
+    /// their connections.
+    pub unlisted: Vec<(u32, Ip)>,
     /// Listed backends that UDP flows must leave. Their entries stay, for late replies.
     pub draining_backends: Vec<Backend>,
     /// Ranges of backends that are free a grace period after the services were written.

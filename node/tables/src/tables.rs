@@ -209,7 +209,8 @@ impl Tables {
                 .any(|(_, frontend)| frontend.flags.contains(SvcFlags::RESET));
             plan.removed_backends
                 .extend(removed_backends(&entry, &[], reset));
-            plan.may_unlist_backends |= !entry.rows.is_empty();
+            plan.unlisted
+                .extend(entry.rows.iter().map(|row| (entry.id, row.addr)));
 
             orphans.extend(entry.frontends.iter().map(|(key, _)| (*key, entry.id)));
             plan.removed_names.push(entry.id);
@@ -400,7 +401,8 @@ impl Tables {
                 self.retire(&former, plan);
                 let removed = removed_backends(&former, &want.rows, want.spec.options.reset);
                 plan.removed_backends.extend(removed);
-                plan.may_unlist_backends |= !former.rows.is_empty();
+                plan.unlisted
+                    .extend(former.rows.iter().map(|row| (id, row.addr)));
             } else {
                 older = former.older;
             }

@@ -13,7 +13,7 @@ use skep_abi::{
 
 use self::affinity::has_affinity;
 pub use self::affinity::{Recalled, follow_affinity, is_sticky, recall_affinity, store_affinity};
-use super::{Decision, FrontendTables, History, Query};
+use super::{Decision, FrontendTables, History, Liveness, Query};
 use crate::copy;
 use crate::maglev::{flow_hash, hashed_port, is_hashed, node_salt, scale};
 
@@ -37,8 +37,8 @@ pub trait BackendTables: FrontendTables {
     /// Stores the backend of a client. If the table has no room, the client may get another one
     /// next time.
     fn set_affinity(&self, key: AffinityKey, last: Affinity);
-    /// Whether the session of a client with a backend [is open](super::is_session_open).
-    fn is_connected(&self, client: &Ip, backend: &Ip) -> bool;
+    /// The [liveness](super::session_liveness) of a client's session with a backend.
+    fn session(&self, client: &Ip, backend: &Ip) -> Liveness;
     /// Nanoseconds of the monotonic clock.
     fn now_ns(&self) -> u64;
     /// A random number.
@@ -113,8 +113,7 @@ pub fn choose<T: BackendTables>(tables: &T, flow: &Tuple, query: &mut Query) -> 
     }
 
     // A draining flow must not replace the backend of the client's new flows.
-    let offset = query.backend.row.wrapping_sub(query.frontend.base);
-    if is_sticky && offset < usable(&query.frontend) {
+    if is_sticky && is_chosen_usable(query) {
         tables.store_affinity(flow, query, now_ns);
     }
     if keeps_port(flow, query) {
@@ -243,6 +242,12 @@ pub fn usable(frontend: &Svc) -> u32 {
     } else {
         frontend.terminating
     }
+}
+
+/// Whether the query's backend takes new flows, and so is not draining.
+#[inline(always)]
+pub(super) fn is_chosen_usable(query: &Query) -> bool {
+    query.backend.row.wrapping_sub(query.frontend.base) < usable(&query.frontend)
 }
 
 /// The number of backends in any state.

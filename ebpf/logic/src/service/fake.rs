@@ -13,8 +13,8 @@ use skep_abi::{
 };
 
 use super::{
-    BackendTables, Caller, Client, Decision, FrontendTables, History, Query, Tables, Target, Trie,
-    decide, is_same,
+    BackendTables, Caller, Client, Decision, FrontendTables, History, Liveness, Query, Tables,
+    Target, Trie, decide, is_same,
 };
 
 pub(super) const VIP: Ip = v4([10, 96, 0, 1]);
@@ -55,8 +55,8 @@ pub(super) struct Node {
     pub(super) allowed_source: Option<Ip>,
     pub(super) affinities: RefCell<BTreeMap<AffinityKey, Affinity>>,
     pub(super) connections: RefCell<BTreeMap<Ip, u32>>,
-    /// The clients and backends of the open sessions.
-    pub(super) sessions: RefCell<Vec<(Ip, Ip)>>,
+    /// The sessions, by client and backend.
+    pub(super) sessions: RefCell<HashMap<(Ip, Ip), Liveness>>,
     pub(super) now_ns: Cell<u64>,
     pub(super) seed: Cell<u32>,
     pub(super) position: Cell<u32>,
@@ -203,8 +203,9 @@ impl BackendTables for Node {
         self.affinities.borrow_mut().insert(key, last);
     }
 
-    fn is_connected(&self, client: &Ip, backend: &Ip) -> bool {
-        self.sessions.borrow().contains(&(*client, *backend))
+    fn session(&self, client: &Ip, backend: &Ip) -> Liveness {
+        let found = self.sessions.borrow().get(&(*client, *backend)).copied();
+        found.unwrap_or(Liveness::Ended)
     }
 
     fn now_ns(&self) -> u64 {

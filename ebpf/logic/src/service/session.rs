@@ -1,30 +1,35 @@
 //! Sessions, which relate the flows between a client and a backend (ADR 376).
 
-use skep_abi::{CtRef, CtRow, CtState, CtTimeouts, Ip, Session, Svc, SvcFlags, Tuple};
+use skep_abi::{CtRef, CtRow, CtState, CtTimeouts, Ip, Session, SvcFlags, Tuple};
 
-use super::backend::{listed, propose_previous};
+use super::backend::{is_chosen_usable, listed, propose_previous};
 use super::{Client, Decision, History, Query, Tables};
-use crate::conntrack::ticks_left;
+use crate::conntrack::{idle_ticks, ticks_left};
 use crate::copy;
 
-/// How far a connection of a session is.
+/// A UDP stream counts as open for about five seconds after a datagram.
+const STREAM_IDLE_TICKS: i32 = 20;
+
+/// How strongly a connection binds its client to its backend, in ascending order.
 #[repr(u32)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Liveness {
     /// The connection has expired, or one end has closed it.
     Ended,
     /// The backend has not accepted the connection yet.
     Opening,
-    /// The connection is open. A UDP flow is, until it expires.
+    /// A UDP flow that has not expired, but may be a finished request.
+    Recent,
+    /// The connection is open, or the UDP stream is in use.
     Open,
 }
 
-/// Whether the connections of a frontend are recorded in `SESSIONS`.
+/// Whether the connection that a query has decided is recorded in `SESSIONS`. One that has followed
+/// a session to a draining backend is not, or else a busy client would never leave that backend.
 #[inline(always)]
-pub const fn has_sessions(frontend: &Svc) -> bool {
-    frontend
-        .flags
-        .intersects(SvcFlags::SERVICE_AFFINITY.union(SvcFlags::PORT_RANGE))
+pub fn joins_session(query: &Query) -> bool {
+    let with_sessions = SvcFlags::SERVICE_AFFINITY | SvcFlags::PORT_RANGE;
+    query.frontend.flags.intersects(with_sessions) && is_chosen_usable(query)
 }
 
 /// The liveness of a connection of `client`. `row` is the row that the reference names.
@@ -45,22 +50,26 @@ pub fn liveness(
 
     match status.state {
         CtState::SYN_SENT => Liveness::Opening,
-        CtState::SYN_RECV
-        | CtState::UNACKNOWLEDGED
-        | CtState::ONE_WAY
-        | CtState::ESTABLISHED
-        | CtState::UNREPLIED
-        | CtState::REPLIED
-        | CtState::STREAM => Liveness::Open,
+        CtState::SYN_RECV | CtState::UNACKNOWLEDGED | CtState::ONE_WAY | CtState::ESTABLISHED => {
+            Liveness::Open
+        }
+        CtState::STREAM if idle_ticks(status, now) <= STREAM_IDLE_TICKS => Liveness::Open,
+        CtState::UNREPLIED | CtState::REPLIED | CtState::STREAM => Liveness::Recent,
         _ => Liveness::Ended,
     }
 }
 
-/// Whether a session has an open connection.
+/// The highest liveness of a session's connections.
 #[inline(always)]
-pub fn is_session_open(session: &Session, liveness: impl Fn(CtRef) -> Liveness) -> bool {
-    let is_open = |connection: &CtRef| liveness(*connection) == Liveness::Open;
-    session.sockets > 0 || session.connections.iter().any(is_open)
+pub fn session_liveness(session: &Session, liveness: impl Fn(CtRef) -> Liveness) -> Liveness {
+    if session.sockets > 0 {
+        return Liveness::Open;
+    }
+    let mut highest = Liveness::Ended;
+    for &connection in &session.connections {
+        highest = highest.max(liveness(connection));
+    }
+    highest
 }
 
 /// Adds a connection to a session, in place of one that has ended, or else of the last one. A full

@@ -243,18 +243,18 @@ fn all_ports_share_the_affinity_or_the_hash_of_a_client() {
 
 #[test]
 fn only_a_connected_client_keeps_a_terminating_backend_and_none_an_ejected_one() {
-    for (is_connected, state, stays) in [
-        (true, BackendFlags::TERMINATING, true),
-        (false, BackendFlags::TERMINATING, false),
-        (true, BackendFlags::UNREACHABLE, false),
+    for (liveness, state, stays) in [
+        (Liveness::Open, BackendFlags::TERMINATING, true),
+        (Liveness::Recent, BackendFlags::TERMINATING, false),
+        (Liveness::Ended, BackendFlags::TERMINATING, false),
+        (Liveness::Open, BackendFlags::UNREACHABLE, false),
     ] {
         for timeout_s in [0, 60] {
             let node = two_ports();
             node.change(|it| it.affinity_timeout_s = timeout_s);
             let first = tcp().backend(&node);
             let session = (tcp().tuple.src, first.addr);
-            node.sessions
-                .replace(Vec::from_iter(is_connected.then_some(session)));
+            node.sessions.borrow_mut().insert(session, liveness);
 
             node.rows.borrow_mut().swap(first.row as usize, 49);
             node.rows.borrow_mut()[49].flags = state;
@@ -264,7 +264,9 @@ fn only_a_connected_client_keeps_a_terminating_backend_and_none_an_ejected_one()
             });
             let repeated_syn = tcp().after(History::Known, first.addr, first.row);
             for flow in [tcp(), repeated_syn] {
-                assert_eq!(flow.backend(&node).addr == first.addr, stays, "{state:?}");
+                let query = flow.decide(&node).1;
+                assert_eq!(query.backend.addr == first.addr, stays, "{state:?}");
+                assert_eq!(joins_session(&query), !stays);
             }
         }
     }
@@ -299,7 +301,11 @@ fn a_full_session_has_its_oldest_connections_and_the_newest() {
     (1..=9).for_each(|row| join(row, 0));
     join(10, 3);
     assert_eq!(session.connections.map(|it| it.row), [1, 2, 10, 4, 5, 9]);
-    assert!(!is_session_open(&session, |_| Liveness::Opening));
+    let of_row = |it: CtRef| match it.row {
+        4 => Liveness::Recent,
+        _ => Liveness::Opening,
+    };
+    assert_eq!(session_liveness(&session, of_row), Liveness::Recent);
 }
 
 #[test]
@@ -314,7 +320,7 @@ fn a_reference_ends_with_its_connection() {
         row.status.state = CtState::ESTABLISHED;
         row.status.seen = 100;
         change(&mut row);
-        liveness(connection, &row, &OUTSIDE, &[10; 32], 100)
+        liveness(connection, &row, &OUTSIDE, &[40; 32], 100)
     };
 
     assert_eq!(after(|_| {}), Liveness::Open);
@@ -326,7 +332,20 @@ fn a_reference_ends_with_its_connection() {
         after(|it| it.status.state = CtState::FIN_WAIT),
         Liveness::Ended
     );
-    assert_eq!(after(|it| it.status.seen = 89), Liveness::Ended);
+    assert_eq!(
+        after(|it| it.status.state = CtState::REPLIED),
+        Liveness::Recent
+    );
+    assert_eq!(
+        after(|it| it.status.state = CtState::STREAM),
+        Liveness::Open
+    );
+    let idle_stream = |it: &mut CtRow| {
+        it.status.state = CtState::STREAM;
+        it.status.seen = 70;
+    };
+    assert_eq!(after(idle_stream), Liveness::Recent);
+    assert_eq!(after(|it| it.status.seen = 59), Liveness::Ended);
     assert_eq!(after(|it| it.status.serial = 1), Liveness::Ended);
     assert_eq!(after(|it| it.original.src = NODE), Liveness::Ended);
 }

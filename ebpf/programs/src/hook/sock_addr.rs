@@ -18,6 +18,7 @@ use skep_abi::{
 use skep_global::global;
 use skep_logic::{
     Action, Call, Decision, Deferral, FrontendTables, Socket, copy, decide_call, deferral,
+    joins_session,
 };
 
 use self::debug::{log_redirect4, log_redirect6, log_refusal4, log_refusal6};
@@ -306,7 +307,8 @@ fn flags_of(call: &Call) -> SockFlags {
     let flags = call.query.frontend.flags;
     SockFlags::COUNTED.when(flags.contains(SvcFlags::LEAST_CONNECTIONS))
         | SockFlags::SLEEPS.when(flags.contains(SvcFlags::SLEEPS))
-        | SockFlags::SESSION.when(flags.contains(SvcFlags::SERVICE_AFFINITY))
+        | SockFlags::SESSION
+            .when(flags.contains(SvcFlags::SERVICE_AFFINITY) && joins_session(&call.query))
 }
 
 /// Stores the translation of a UDP socket. If it begins to send to this backend, counts and reports

@@ -80,6 +80,11 @@ impl AnyPacket for Frame {
     }
 
     #[inline(always)]
+    fn is_marked_as_reset(self) -> bool {
+        false
+    }
+
+    #[inline(always)]
     fn socket_cookie(self, _: Be16) -> u64 {
         0
     }

@@ -21,6 +21,8 @@ pub trait AnyPacket: PacketMut + Copy {
     fn is_vlan_tagged(self) -> bool;
     /// Whether the packet has already waited for its Service, which did not wake in time.
     fn is_wait_expired(self) -> bool;
+    /// Whether the packet has the mark of the daemon's RSTs.
+    fn is_marked_as_reset(self) -> bool;
     /// The kernel's unique number for the sending socket, if that is bound to `src_port`; otherwise
     /// 0. A forwarded packet has no socket, and a tunnel's packet has that of its payload.
     fn socket_cookie(self, src_port: Be16) -> u64;

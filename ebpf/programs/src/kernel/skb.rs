@@ -249,6 +249,11 @@ impl AnyPacket for Skb {
     }
 
     #[inline(always)]
+    fn is_marked_as_reset(self) -> bool {
+        self.mark() == skep_abi::MARK_RESET
+    }
+
+    #[inline(always)]
     fn socket_cookie(self, src_port: Be16) -> u64 {
         // SAFETY: the context, and its socket if there is one, are valid for the whole program.
         unsafe {

@@ -9,16 +9,16 @@ use skep_abi::{
 };
 use skep_global::global;
 use skep_logic::{
-    BackendTables, Client, Decision, FrontendTables, Query, Recalled, Tables, Trie, choose, copy,
-    find, is_deterministic, is_same, keep, less_loaded, lookup, place, recall_affinity, select,
-    store_affinity,
+    BackendTables, Client, Decision, FrontendTables, Liveness, Query, Recalled, Tables, Trie,
+    choose, copy, find, is_deterministic, is_same, keep, less_loaded, lookup, place,
+    recall_affinity, select, store_affinity,
 };
 
 use crate::kernel::{now_ns, random};
 use crate::maps::{AFFINITY, BACKENDS, CONNECTIONS, MAGLEV, SVC, SealedMap as _, TrieMap, config};
 use crate::table::address::{is_host_local, is_node, remote_flags};
 use crate::table::backend::{next_round_robin, note_use};
-use crate::table::session::is_connected_to;
+use crate::table::session::read_session;
 
 /// The node's Service tables.
 pub struct Services;
@@ -125,8 +125,8 @@ impl BackendTables for Services {
     }
 
     #[inline(always)]
-    fn is_connected(&self, client: &Ip, backend: &Ip) -> bool {
-        is_connected_to(client, backend)
+    fn session(&self, client: &Ip, backend: &Ip) -> Liveness {
+        read_session(client, backend)
     }
 
     #[inline(always)]

@@ -3,27 +3,39 @@
 use aya_ebpf::bindings::BPF_NOEXIST;
 use skep_abi::{CtEntry, CtRef, Ip, Session, SessionKey, Tuple};
 use skep_global::global;
-use skep_logic::{Liveness, copy, is_session_open, join_session, liveness};
+use skep_logic::{Liveness, copy, join_session, liveness, session_liveness};
 
 use crate::kernel::atomic_add;
 use crate::maps::{CONNTRACK, SESSIONS, config};
 use crate::table::conntrack::now;
 
-/// Whether a client has an open connection to a backend.
+/// The liveness of a client's session with a backend.
 #[global]
-pub fn is_connected_to(client: &Ip, backend: &Ip) -> bool {
-    find(client, backend).is_some_and(|session| is_open(session, client))
+pub fn read_session(client: &Ip, backend: &Ip) -> Liveness {
+    find(client, backend).map_or(Liveness::Ended, |session| {
+        session_liveness(session, |it| liveness_of(it, client))
+    })
 }
 
-/// Copies the frontend that a client has last called, if it has an open connection to the backend.
-/// Returns the interface that leads to the client, or else 0.
+/// The interface that leads to an external client of a backend, or else 0.
 #[global]
-pub fn find_called_frontend(client: &Ip, backend: &Ip, frontend: &mut Ip) -> u32 {
-    let Some(session) = find(client, backend).filter(|session| is_open(session, client)) else {
-        return 0;
+pub fn find_client_interface(client: &Ip, backend: &Ip) -> u32 {
+    find(client, backend).map_or(0, |session| session.ifindex)
+}
+
+/// Copies the address that one of a session's connections has called. Returns `false` if that
+/// connection has ended, or was never accepted.
+#[global]
+pub fn find_called_frontend(client: &Ip, backend: &Ip, index: u32, frontend: &mut Ip) -> bool {
+    let session = find(client, backend);
+    let Some(&connection) = session.and_then(|it| it.connections.get(index as usize)) else {
+        return false;
     };
-    copy(frontend, &session.frontend);
-    session.ifindex
+    if liveness_of(connection, client) < Liveness::Recent {
+        return false;
+    }
+    let row = CONNTRACK.get(connection.row);
+    row.map(|row| copy(frontend, &row.original.dst)).is_some()
 }
 
 /// Adds a tracked connection to its session. `original` is the tuple of the client's packets.
@@ -60,7 +72,6 @@ fn join(original: &Tuple, entry: &CtEntry) {
     let Some(session) = find(&original.src, &entry.to.dst) else {
         return;
     };
-    copy(&mut session.frontend, &original.dst);
     session.ifindex = entry.ifindex;
 
     let new = CtRef {
@@ -85,11 +96,6 @@ const fn key(client: &Ip, backend: &Ip) -> SessionKey {
         client: *client,
         backend: *backend,
     }
-}
-
-#[inline(always)]
-fn is_open(session: &Session, client: &Ip) -> bool {
-    is_session_open(session, |it| liveness_of(it, client))
 }
 
 #[inline(always)]

@@ -26,6 +26,9 @@ use crate::kernel::segment::{ResetSender, probe_frame};
 const PROBES_MAX: usize = 4_096;
 /// An orphan whose backend has answered is probed this many times less often.
 const ANSWERED_FACTOR: u32 = 3;
+/// A backend is dead if it has left the probes of this many connections unanswered, and has
+/// answered on none.
+const DEAD_AFTER_CONNECTIONS: usize = 64;
 
 /// What [`Datapath::check_orphans`] has done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,9 +71,16 @@ impl Datapath {
         let kernel = self.inspect();
         let now = ticks(now_ns());
         let patience = u32::try_from(patience.as_nanos() >> CT_TICK_BITS).unwrap_or(u32::MAX);
+        let dead = &dead_backends(&orphans, now, patience);
         let due = |action| {
-            let all = orphans.iter();
-            all.filter(move |it| it.plan(now, patience) == action)
+            orphans.iter().filter(move |it| {
+                let planned = match it.plan(now, patience) {
+                    // Probing every connection of a busy backend would take many minutes.
+                    Action::Probe if dead.contains(&it.entry.to.dst) => Action::Reset,
+                    planned => planned,
+                };
+                planned == action
+            })
         };
 
         let macs = mac_addresses()?;
@@ -82,7 +92,10 @@ impl Datapath {
         let mut sender = ResetSender::default();
         for orphan in due(Action::Reset) {
             orphan.reset_client(&mut sender)?;
-            // A backend that still runs would keep its socket, whose port is soon used again.
+        }
+        // A backend that still runs would keep its socket, whose port is soon used again. These
+        // come last, because packets for a dead neighbor fill the sender's buffer.
+        for orphan in due(Action::Reset) {
             orphan.reset_server(&mut sender)?;
         }
         let reset = kernel.delete_entries(due(Action::Reset).map(|it| it.entry))?;
@@ -127,22 +140,43 @@ impl Datapath {
         }
         let services = state.tables.services();
         let names: HashMap<_, _> = services.map(|(name, id)| (id, name.to_owned())).collect();
+        let mut unlisted = std::mem::take(&mut state.unlisted);
         drop(state);
 
-        let mut listed = HashMap::new();
-        let found = open_connections(&self.inspect(), |row, entry| {
-            let addresses = || match names.get(&entry.service) {
+        let mut lists = HashMap::new();
+        let mut is_listed = |service: u32, address: &Ip| {
+            let read = || match names.get(&service) {
                 Some(name) => self.state().tables.backend_addresses(name),
                 None => HashSet::new(),
             };
-            entry.kind == CtKind::SERVICE
-                && (row.status.flags.contains(CtStatusFlags::ENDED)
-                    || !listed
-                        .entry(entry.service)
-                        .or_insert_with(addresses)
-                        .contains(&entry.to.dst))
+            lists.entry(service).or_insert_with(read).contains(address)
+        };
+        unlisted.retain(|(service, address)| !is_listed(*service, address));
+        let removed: HashSet<_> = unlisted.iter().map(|&(_, address)| address).collect();
+
+        let kernel = self.inspect();
+        let is_local_pod = |address| matches!(kernel.maps[ENDPOINTS].get(&address), Ok(Some(_)));
+        let found = open_connections(&kernel, |row, entry| match entry.kind {
+            CtKind::SERVICE => {
+                row.status.flags.contains(CtStatusFlags::ENDED)
+                    || !is_listed(entry.service, &entry.to.dst)
+            }
+            // A pod's socket was translated in `connect`, so the entry does not know its Service.
+            CtKind::PLAIN | CtKind::MASQUERADE => {
+                row.original.zone == 0
+                    && removed.contains(&row.original.dst)
+                    && is_local_pod(row.original.src)
+            }
+            _ => false,
         });
-        self.state().may_have_orphans |= !found.as_ref().is_ok_and(Vec::is_empty);
+
+        if let Ok(found) = &found {
+            let called: HashSet<_> = found.iter().map(|it| it.row.original.dst).collect();
+            unlisted.retain(|(_, address)| called.contains(address));
+        }
+        let mut state = self.state();
+        state.unlisted.extend(unlisted);
+        state.may_have_orphans |= !found.as_ref().is_ok_and(Vec::is_empty);
         found
     }
 
@@ -176,13 +210,13 @@ impl Datapath {
 impl Connection {
     fn plan(&self, now: u32, patience: u32) -> Action {
         let status = self.row.status;
-        let idle = now.saturating_sub(status.seen);
+        let idle = self.idle(now);
         if !self.has_numbers() {
             Action::Wait
         } else if status.flags.contains(CtStatusFlags::ENDED) {
             Action::Reset
-        } else if status.state != CtState::ESTABLISHED || idle <= patience {
-            // Other states soon expire, which the answers to probes would prevent.
+        } else if !self.is_sending(true) || idle <= patience {
+            // After the server's FIN, the client waits for nothing, and the entry soon expires.
             Action::Wait
         } else if !status.flags.can_count_unanswered(false) {
             Action::Reset
@@ -191,6 +225,11 @@ impl Connection {
         } else {
             Action::Wait
         }
+    }
+
+    /// Ticks since the last packet or probe.
+    fn idle(&self, now: u32) -> u32 {
+        now.saturating_sub(self.row.status.seen)
     }
 
     fn unanswered(&self) -> u8 {
@@ -231,6 +270,23 @@ impl Connection {
     }
 }
 
+/// See [`DEAD_AFTER_CONNECTIONS`].
+fn dead_backends(orphans: &[Connection], now: u32, patience: u32) -> HashSet<Ip> {
+    let mut silent = HashMap::<Ip, usize>::new();
+    let mut alive = HashSet::new();
+    for orphan in orphans {
+        let backend = orphan.entry.to.dst;
+        let is_recent = orphan.idle(now) <= patience.saturating_mul(ANSWERED_FACTOR);
+        if orphan.unanswered() == 0 && is_recent {
+            alive.insert(backend);
+        } else if orphan.unanswered() > 0 && orphan.plan(now, patience) == Action::Reset {
+            *silent.entry(backend).or_default() += 1;
+        }
+    }
+    silent.retain(|backend, count| *count >= DEAD_AFTER_CONNECTIONS && !alive.contains(backend));
+    silent.into_keys().collect()
+}
+
 fn open_connections(
     kernel: &Inspector,
     mut is_wanted: impl FnMut(&CtRow, &CtEntry) -> bool,
@@ -243,4 +299,43 @@ fn open_connections(
         }
     })?;
     Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: u32 = 1_000;
+    const PATIENCE: u32 = 50;
+
+    /// A connection to the same backend as all others.
+    fn orphan(idle: u32, unanswered: u8) -> Connection {
+        let mut row = CtRow::default();
+        row.status.state = CtState::ESTABLISHED;
+        row.status.seen = NOW - idle;
+        for peer in &mut row.windows.peers {
+            peer.flags = CtPeerFlags::KNOWN;
+        }
+        for _ in 0..unanswered {
+            row.status.flags.count_unanswered(false);
+        }
+        Connection {
+            row,
+            entry: CtEntry::default(),
+        }
+    }
+
+    #[test]
+    fn a_backend_is_dead_if_many_connections_are_silent_and_none_is_answered() {
+        let is_dead = |silent, other| {
+            let mut orphans = Vec::from_iter((0..silent).map(|_| orphan(PATIENCE + 1, 3)));
+            orphans.push(other);
+            !dead_backends(&orphans, NOW, PATIENCE).is_empty()
+        };
+        let never_probed = || orphan(NOW, 0);
+
+        assert!(is_dead(DEAD_AFTER_CONNECTIONS, never_probed()));
+        assert!(!is_dead(DEAD_AFTER_CONNECTIONS - 1, never_probed()));
+        assert!(!is_dead(DEAD_AFTER_CONNECTIONS, orphan(PATIENCE, 0)));
+    }
 }

@@ -106,7 +106,8 @@ impl Datapath {
             state.removed_backends.extend(removed);
             let draining = plan.draining_backends.iter().map(RemovedBackend::of_row);
             state.draining_backends.extend(draining);
-            state.may_have_orphans |= plan.may_unlist_backends;
+            state.may_have_orphans |= !plan.unlisted.is_empty();
+            state.unlisted.extend(&plan.unlisted);
             state.udp_changed |= plan.affects_udp();
             Ok(plan)
         })?;

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use skep_abi::{
-    BACKENDS, Backend, Config, ENDPOINTS, EndpointFlags, MAGLEV, MaglevRow, NAME_SERVICE, SVC,
+    BACKENDS, Backend, Config, ENDPOINTS, EndpointFlags, Ip, MAGLEV, MaglevRow, NAME_SERVICE, SVC,
 };
 use skep_netmodel::RemoteSpec;
 use skep_tables::{Limits, Tables};
@@ -52,6 +52,9 @@ pub(super) struct State {
     pub(super) udp_changed: bool,
     /// Whether [`Datapath::check_orphans`] has to read the connection table.
     pub(super) may_have_orphans: bool,
+    /// Service ids with addresses that they have listed. [`Datapath::check_orphans`] removes those
+    /// that are still listed, or have no connection.
+    pub(super) unlisted: HashSet<(u32, Ip)>,
 }
 
 impl State {
@@ -96,6 +99,7 @@ impl State {
             removed_backends: HashSet::new(),
             draining_backends: HashSet::new(),
             may_have_orphans: true,
+            unlisted: HashSet::new(),
             // The previous daemon may have left sockets parked.
             udp_changed: true,
         })

@@ -7,8 +7,8 @@ use skep_abi::{
     Map, NODE_ADDRS, NODE_OWN, RemoteFlags, SESSIONS, SVC, SessionKey, Svc, SvcKey, Tuple,
 };
 use skep_logic::{
-    BackendTables, FrontendTables, Liveness, Query, Tables, Trie, is_hashed, is_same,
-    is_session_open, liveness, place,
+    BackendTables, FrontendTables, Liveness, Query, Tables, Trie, is_hashed, is_same, liveness,
+    place, session_liveness,
 };
 use skep_tables::{MapEntry, Show};
 
@@ -134,16 +134,16 @@ impl BackendTables for KernelTables<'_> {
 
     fn set_affinity(&self, _key: AffinityKey, _last: Affinity) {}
 
-    fn is_connected(&self, &client: &Ip, &backend: &Ip) -> bool {
+    fn session(&self, &client: &Ip, &backend: &Ip) -> Liveness {
         let Ok(Some(session)) = self.maps[SESSIONS].get(&SessionKey { client, backend }) else {
-            return false;
+            return Liveness::Ended;
         };
         let timeouts = &self.config.ct_timeouts;
         let liveness = |connection: CtRef| match self.maps[CONNTRACK].get(&connection.row) {
             Ok(Some(row)) => liveness(connection, &row, &client, timeouts, ticks(now_ns())),
             _ => Liveness::Ended,
         };
-        is_session_open(&session, liveness)
+        session_liveness(&session, liveness)
     }
 
     fn now_ns(&self) -> u64 {

@@ -6,13 +6,15 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use etherparse::{IpHeaders, Ipv4Header, Ipv6Header, PacketBuilder};
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, sendto, socket,
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, sendto, setsockopt,
+    socket, sockopt,
 };
-use skep_abi::{Mac, Tuple};
+use skep_abi::{MARK_RESET, Mac, Tuple};
 
 const HOPS: u8 = 64;
 
-/// Sends RSTs by the routes of the calling thread's network namespace.
+/// Sends RSTs by the routes of the calling thread's network namespace. This node's policies let them
+/// pass.
 #[derive(Default)]
 pub(crate) struct ResetSender {
     /// For IPv4 and IPv6. Each is opened when it is needed, because a host may lack IPv6.
@@ -30,7 +32,11 @@ impl ResetSender {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let raw = match slot {
             Some(raw) => raw,
-            None => slot.insert(socket(family, SockType::Raw, flags, SockProtocol::Raw)?),
+            None => {
+                let raw = socket(family, SockType::Raw, flags, SockProtocol::Raw)?;
+                setsockopt(&raw, sockopt::Mark, &MARK_RESET)?;
+                slot.insert(raw)
+            }
         };
 
         let to = SockaddrStorage::from(SocketAddr::new(tuple.dst.into(), 0));

@@ -243,7 +243,9 @@ impl Tables {
         let swept = gone.filter(|row| is_swept(row, edit.next.options.reset));
         plan.removed_backends
             .extend(swept.map(|row| entry.as_removed(&row)));
-        plan.may_unlist_backends |= !edit.removed.is_empty();
+        let unlisted = edit.removed.iter().map(|backend| backend.address.into());
+        plan.unlisted
+            .extend(unlisted.map(|address| (entry.id, address)));
         plan.draining_backends
             .extend(entry.draining(&edit.next, &list.rows));
 

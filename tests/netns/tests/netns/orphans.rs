@@ -1,7 +1,7 @@
 //! TCP connections that have lost their Service, their backend or their client (ADR 373).
 
 use std::io::{ErrorKind, Read as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use serde_json::json;
@@ -15,8 +15,9 @@ use crate::policy::set_policy;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Connections through the first node to the second pod of a node: from outside and from a pod, in
-/// both families.
+/// Connections through the first node to the second pod of a node, in both families: from outside,
+/// and from a pod with and without translation at the socket. Policies allow the pods of that node
+/// only the backends' port, and so not the Service's.
 fn connect(routing: RoutingMode, node: usize) -> (Cluster, Vec<TcpStream>) {
     let cluster = Cluster::new(&Setup {
         routing,
@@ -26,17 +27,21 @@ fn connect(routing: RoutingMode, node: usize) -> (Cluster, Vec<TcpStream>) {
     serve(&cluster, |family| {
         vec![backend(cluster.pod(node, 1).addresses[family], POD_PORT)]
     });
-    set_policy(&cluster.nodes[0], json!({"ingress": [{}]}));
+    let egress = [json!({"ports": [{"port": POD_PORT}]})];
+    let policy = json!({"policyTypes": ["Ingress", "Egress"], "podSelector": {}, "ingress": [{}], "egress": egress});
+    set_policy(&cluster.nodes[0], policy);
 
     let mut streams = Vec::new();
     for family in 0..2 {
         let node_port = SocketAddr::new(cluster.nodes[0].spec.addresses[family], PORT);
         streams.push(call_at(&cluster.outside, node_port).unwrap().2);
-        streams.push(
+        let from_pod = || {
             call_at(&cluster.pod(0, 0).netns, vip(family, 80))
                 .unwrap()
-                .2,
-        );
+                .2
+        };
+        streams.push(from_pod());
+        streams.push(cluster.nodes[0].inside(from_pod));
     }
     (cluster, streams)
 }
@@ -88,6 +93,32 @@ fn connections_outlive_their_service_until_their_backend_is_silent() {
         wait_until("the entries to go", TIMEOUT, are_gone).unwrap();
         assert_reset(streams);
     }
+}
+
+#[test]
+fn a_client_that_waits_after_its_fin_is_told() {
+    let cluster = Cluster::new(&Setup {
+        pods: 2,
+        ..Setup::default()
+    });
+    let node = &cluster.nodes[0];
+    let pod = cluster.pod(1, 1);
+    let listener = pod.netns.enter(|| TcpListener::bind(("::", PORT)));
+    let listener = listener.unwrap().unwrap();
+    serve(&cluster, |family| {
+        vec![backend(pod.addresses[family], PORT)]
+    });
+
+    let connect = || TcpStream::connect((node.spec.addresses[0], PORT)).unwrap();
+    let client = cluster.outside.enter(connect).unwrap();
+    client.shutdown(Shutdown::Write).unwrap();
+    let mut accepted = listener.accept().unwrap().0;
+    assert_eq!(accepted.read(&mut [0]).unwrap(), 0);
+
+    node.datapath().sync_services([]).unwrap();
+    silence(&cluster, 1);
+    wait_until("a reset", TIMEOUT, || Ok(check(node).reset > 0)).unwrap();
+    assert_reset([client]);
 }
 
 #[test]

@@ -7,13 +7,16 @@ use std::time::Duration;
 use serde_json::json;
 use skep_abi::Metric;
 use skep_netmodel::{Algorithm, BackendState, ObjectName, Protocol, ServiceSpec};
-use skep_netns::{Cluster, OUTSIDE, OUTSIDE_V6, ask, call_at, datagrams_at, forget_flows};
+use skep_netns::{
+    Cluster, OUTSIDE, OUTSIDE_V6, ask, call_at, datagrams_at, forget_flows, node_port,
+};
 use skep_testkit::{Netns, wait_until};
 
 use crate::policy::{rises, set_policy};
 use crate::port_ranges::{PODS, balancer, names, on_each_path, serve, stage};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+const NODE_PORT: u16 = 30_080;
 /// Timeouts of session affinity, with algorithms.
 const STICKY: [(u32, Algorithm); 2] = [(60, Algorithm::Random), (0, Algorithm::SourceHash)];
 /// Neither session affinity nor a hash.
@@ -128,6 +131,30 @@ fn a_client_keeps_a_terminating_backend_while_it_is_connected() {
     }
 }
 
+#[test]
+fn a_busy_client_does_not_keep_a_terminating_backend() {
+    let (cluster, _servers) = stage();
+    let [old, new] = PODS;
+    on_each_path(&cluster, |client, ip| {
+        let to = SocketAddr::new(ip, 12_345);
+        serve(&cluster, &[old], |spec| share(spec, "busy", PLAIN));
+        ask(&datagrams_at(client, 0, to)).unwrap();
+        let mut open = call_at(client, to).unwrap();
+
+        serve(&cluster, &PODS, |spec| {
+            share(spec, "busy", PLAIN);
+            terminate(&cluster, spec, old);
+        });
+        // The client always has a connection, and a request that has not expired.
+        let has_left = || {
+            ask(&datagrams_at(client, 0, to))?;
+            open = call_at(client, to)?;
+            Ok(node_of(&open.0) == new.0)
+        };
+        wait_until("the ready backend", TIMEOUT, has_left).unwrap();
+    });
+}
+
 /// A client outside sends to port 15,000 of the load balancer. Returns its socket and its address.
 fn request(cluster: &Cluster, (node, pod): (usize, usize), to: IpAddr) -> (UdpSocket, SocketAddr) {
     let server = bind(&cluster.pod(node, pod).netns, 15_000);
@@ -143,11 +170,15 @@ fn a_backend_sends_first_from_the_address_that_its_client_has_called() {
         serve(&cluster, &[backend], |spec| {
             share(spec, "tftp", (0, Algorithm::Maglev));
             spec.options.dsr = dsr;
+            spec.frontends.push(node_port(NODE_PORT));
         });
         let pod = &cluster.pod(backend.0, backend.1).netns;
         for family in 0..2 {
             let address = balancer(family);
             let (client, peer) = request(&cluster, backend, address);
+            // The client's latest connection is to another address, which has no range for UDP.
+            let other = SocketAddr::new(cluster.nodes[0].spec.addresses[family], NODE_PORT);
+            let _other = call_at(&cluster.outside, other).unwrap();
 
             let data = bind(pod, 15_001);
             for _ in 0..2 {

@@ -4,7 +4,7 @@ use skep_abi::{Affinity, AffinityKey, BackendFlags, Be16, Svc, SvcFlags, Tuple};
 
 use super::{BackendTables, listed, usable};
 use crate::copy;
-use crate::service::Query;
+use crate::service::{Liveness, Query};
 
 const NS_PER_S: u64 = 1_000_000_000;
 
@@ -39,11 +39,17 @@ pub fn follow_affinity<T: BackendTables>(
         Recalled::Current if tables.keep(query, usable(&query.frontend)) => return true,
         Recalled::Current | Recalled::Expired => {}
     }
+    if !query.frontend.flags.contains(SvcFlags::SERVICE_AFFINITY) {
+        return false;
+    }
 
-    // An open connection may have negotiated this one, so even a terminating backend gets it.
-    query.frontend.flags.contains(SvcFlags::SERVICE_AFFINITY)
-        && tables.is_connected(&flow.src, &query.backend.addr)
-        && tables.keep(query, listed(&query.frontend))
+    let count = match tables.session(&flow.src, &query.backend.addr) {
+        // An open connection may have negotiated this one, so even a terminating backend gets it.
+        Liveness::Open => listed(&query.frontend),
+        Liveness::Recent => usable(&query.frontend),
+        Liveness::Opening | Liveness::Ended => return false,
+    };
+    tables.keep(query, count)
         // Connections to a dead node look open for days.
         && tables
             .backend(query.backend.row)

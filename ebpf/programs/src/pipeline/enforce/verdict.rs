@@ -54,6 +54,11 @@ pub fn evaluate_policy(packet: impl AnyPacket, cx: &mut Context) -> Step {
 
 #[global]
 fn evaluate_flow(packet: impl AnyPacket, cx: &mut Context) -> Step {
+    // The daemon's RST has a Service's address, or that of a pod which no rule selects any more.
+    if cx.flow.tcp_flags & TCP_RST != 0 && packet.is_marked_as_reset() {
+        return Ok(());
+    }
+
     let goes_on = !cx.conn.is(CtKind::NONE) && !cx.flow.is_syn();
     let current = if goes_on {
         cx.conn.verdict(cx.generation)

@@ -10,12 +10,12 @@ use skep_abi::PROTO_ICMP;
 use skep_abi::{
     ConfigFlags, CtCache, CtEntryFlags, CtKind, CtState, CtStatusFlags, FlowVerdict, Metric,
     PROTO_ICMPV6, PROTO_TCP, PROTO_UDP, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, RemoteFlags,
-    SvcFlags, SvcKey,
+    Session, SvcFlags, SvcKey,
 };
 use skep_global::global;
 use skep_logic::{
     Client, Decision, FrontendTables as _, History, ON_LINK_HOPS, Part, Tables as _, Transport,
-    copy, copy_reversed, decide_first_datagram, has_sessions, is_in_place, is_service_address,
+    copy, copy_reversed, decide_first_datagram, is_in_place, is_service_address, joins_session,
 };
 
 use self::caller::{decide_packet, recall_backend, screen_external, screen_missing};
@@ -34,7 +34,7 @@ use crate::table::address::{find_egress, is_host_local, is_pod_ip, remote_flags}
 use crate::table::conntrack::retire_connection;
 use crate::table::inherited::is_inherited;
 use crate::table::service::Services;
-use crate::table::session::{add_to_session, find_called_frontend};
+use crate::table::session::{add_to_session, find_called_frontend, find_client_interface};
 
 /// Gives a local pod's packet for a Service a connection to a backend, or refuses it. With
 /// `picks_up`, a packet in the middle of a connection gets one too.
@@ -109,12 +109,10 @@ pub fn may_be_first_datagram(cx: &Context) -> bool {
 /// (ADR 376). If it cannot get one, it goes on like any datagram of the pod.
 #[global]
 pub fn adopt_first_datagram(cx: &mut Context) {
-    let ifindex = find_called_frontend(&cx.ip.dst, &cx.ip.src, &mut cx.snat_addr);
-    if ifindex == 0 {
-        return;
-    }
-    copy_reversed(&mut cx.reply_tuple, &cx.flow.tuple);
-    if !decide_first_datagram(&Services, &cx.snat_addr, &mut cx.reply_tuple, &mut cx.query) {
+    let ifindex = find_client_interface(&cx.ip.dst, &cx.ip.src);
+    // The client may be connected to the pod through several Services or addresses.
+    let mut connections = 0..Session::CONNECTIONS as u32;
+    if ifindex == 0 || !connections.any(|index| can_answer_at_frontend(cx, index)) {
         return;
     }
 
@@ -133,6 +131,15 @@ pub fn adopt_first_datagram(cx: &mut Context) {
         // The packet needs the entry of the other direction.
         track::track_packet(cx);
     }
+}
+
+/// Whether the receiver's answer would reach the pod at the address that one connection of their
+/// session has called. If so, `cx.reply_tuple` and `cx.query` are those of that answer.
+#[global]
+fn can_answer_at_frontend(cx: &mut Context, index: u32) -> bool {
+    copy_reversed(&mut cx.reply_tuple, &cx.flow.tuple);
+    find_called_frontend(&cx.ip.dst, &cx.ip.src, index, &mut cx.snat_addr)
+        && decide_first_datagram(&Services, &cx.snat_addr, &mut cx.reply_tuple, &mut cx.query)
 }
 
 /// Whether the packet is a router's error about a connection with direct server return, whose
@@ -379,7 +386,7 @@ fn use_node_address(cx: &mut Context) {
 
 #[inline(always)]
 fn note_session(cx: &Context) {
-    if has_sessions(&cx.query.frontend) {
+    if joins_session(&cx.query) {
         add_to_session(&cx.flow.tuple, &cx.conn.entry);
     }
 }

@@ -16,7 +16,7 @@ use skep_netns::{
 };
 use skep_testkit::wait_until;
 
-/// Sets the only policy of a node. It selects the last pod, whose label is `pod: last`.
+/// Sets the only policy of a node. By default, it selects the last pod, whose label is `pod: last`.
 pub(crate) fn set_policy(node: &Member, mut spec: Value) {
     let mut model = PolicyModel::new([]);
     model.set_complete();
@@ -49,7 +49,9 @@ pub(crate) fn set_policy(node: &Member, mut spec: Value) {
             &from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap(),
         );
     } else {
-        spec["podSelector"] = selector;
+        if spec.get("podSelector").is_none() {
+            spec["podSelector"] = selector;
+        }
         let policy = json!({"metadata": {"namespace": "x", "name": "p"}, "spec": spec});
         model.upsert_policy(&from_value::<NetworkPolicy>(policy).unwrap());
     }
