@@ -36,6 +36,7 @@ mod session;
 mod sleep;
 mod stats;
 mod traffic;
+mod xdp;
 
 pub use bitflags::Flags;
 pub use ip::Ip;
@@ -70,4 +71,5 @@ map::modules_with_maps! {
     sleep,
     stats,
     traffic,
+    xdp,
 }

@@ -6,7 +6,7 @@
 use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS, XDP_TX};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
-use skep_abi::{ConfigFlags, CtEntryFlags, CtKind, CtStatusFlags, Metric, PROTO_TCP};
+use skep_abi::{ConfigFlags, CtEntryFlags, CtKind, CtStatusFlags, Metric, PROTO_TCP, XdpDevice};
 use skep_global::global;
 use skep_logic::{ETH_LEN, Part, TCP_FIN, TCP_RST, TCP_SYN, has_partial_checksum, set_hops};
 
@@ -14,7 +14,7 @@ use crate::context::{Context, PACKET_ROW};
 use crate::kernel::frame::Frame;
 use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::tunnel::tunnel_port;
-use crate::maps::count_bytes;
+use crate::maps::{SealedMap as _, XDP_DEVICES, count_bytes};
 use crate::pipeline::translate::{self, service};
 use crate::pipeline::{classify, parse, track};
 use crate::table::conntrack::{find_connection, now, update_connection};
@@ -96,11 +96,15 @@ fn find_known(frame: Frame, cx: &mut Context) -> bool {
 }
 
 /// Whether the packet's connection is between two other hosts, with its client at this interface.
-#[inline(always)]
+#[global]
 fn turns_around(frame: Frame, cx: &Context) -> bool {
+    let device = XdpDevice {
+        ifindex: frame.ifindex(),
+        vlan: 0,
+    };
     cx.conn.is(CtKind::SERVICE)
         && cx.conn.has(CtEntryFlags::SNAT)
-        && cx.conn.entry.ifindex == frame.ifindex()
+        && cx.conn.entry.ifindex == XDP_DEVICES.read_or_default(device)
         // tc drops these packets.
         && (cx.overlay == 0 || cx.conn.entry.to.dst_port != tunnel_port())
 }
