@@ -136,6 +136,8 @@ pub enum Metric {
     /// A segment did not change its connection's state, because its receiver would discard it. It
     /// was still forwarded.
     CtOutOfWindow = 110,
+    /// A next hop was stored in the hop cache, for the packets that follow.
+    HopCached = 125,
 }
 
 impl Metric {
@@ -143,7 +145,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 54] = [
+    pub const ALL: [Self; 55] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -198,6 +200,7 @@ impl Metric {
         Self::Waiting,
         Self::TimeWaitEvicted,
         Self::CtOutOfWindow,
+        Self::HopCached,
     ];
 
     /// The name in tables and metrics.
@@ -254,6 +257,7 @@ impl Metric {
             Self::CtEvicted => "ct_evicted",
             Self::TimeWaitEvicted => "time_wait_evicted",
             Self::CtOutOfWindow => "ct_out_of_window",
+            Self::HopCached => "hop_cached",
             Self::MapReread => "map_reread",
             Self::KernelDropNotReported => "kernel_drop_not_reported",
             Self::TrafficNotKept => "traffic_not_kept",

@@ -1,8 +1,9 @@
-//! The MTUs of the node's IPv6 routes, which `bpf_fib_lookup` ignores unless they are locked.
+//! What `bpf_fib_lookup` does not tell about the node's routes: whether they depend on the flow,
+//! and the MTUs of IPv6 routes that are not locked.
 
 use crate::map::maps;
 use crate::plain::layout;
-use crate::{Ip, TrieKey};
+use crate::{InExplain, Ip, TrieKey};
 
 maps! {
     mod route;
@@ -12,6 +13,14 @@ maps! {
         entries: 65_536,
         is_in_events: true,
         value_name: "mtu",
+    }
+
+    /// The time of the monotonic clock until which routes are known to depend on the destination
+    /// alone, so that flows may share a next hop. Each write also empties the hop cache (ADR 387).
+    ROUTE_LEASE: Array<u32, u64> by Daemon {
+        entries: 1,
+        in_explain: InExplain::Empty,
+        value_name: "until_ns",
     }
 }
 

@@ -4,6 +4,7 @@ pub mod address;
 pub mod backend;
 pub mod conntrack;
 pub mod datagram;
+pub mod hop;
 pub mod inherited;
 pub mod policy;
 pub mod service;

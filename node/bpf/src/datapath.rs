@@ -31,13 +31,14 @@ use std::time::Duration;
 
 use nix::fcntl::Flock;
 use parking_lot::{Mutex, RwLock};
-use skep_abi::{CONFIG, ConfigFlags};
+use skep_abi::{CONFIG, ConfigFlags, ROUTE_LEASE};
 
 use crate::datapath::attach_points::AttachPoints;
 use crate::datapath::reported::Reports;
 use crate::datapath::state::State;
 use crate::error::Error;
 use crate::inspect::Inspector;
+use crate::kernel::clock::now_ns;
 use crate::kernel::pin::Pins;
 use crate::loader::options::Sizes;
 
@@ -87,6 +88,19 @@ impl Datapath {
     /// The map cannot be written.
     pub fn set_custom_routing(&self, on: bool) -> Result<(), Error> {
         self.set_flag(ConfigFlags::CUSTOM_ROUTING, on)
+    }
+
+    /// Lets the flows to one destination share a cached next hop for `lease`, because no rule or
+    /// route of the host tells them apart. `None` ends the lease. Each call empties the cache.
+    ///
+    /// # Errors
+    /// The map cannot be written.
+    pub fn set_uniform_routing(&self, lease: Option<Duration>) -> Result<(), Error> {
+        let until_ns = match lease {
+            Some(lease) => now_ns().saturating_add(lease.as_nanos().try_into().unwrap_or(u64::MAX)),
+            None => 0,
+        };
+        self.inspect().maps[ROUTE_LEASE].put(&0, &until_ns)
     }
 
     fn set_flag(&self, flag: ConfigFlags, on: bool) -> Result<(), Error> {

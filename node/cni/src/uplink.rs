@@ -60,6 +60,7 @@ pub struct Uplinks {
     uplinks: watch::Receiver<Vec<Uplink>>,
     route_mtus: watch::Receiver<Vec<RouteMtu>>,
     custom_routing: watch::Receiver<bool>,
+    uniform_routing: watch::Receiver<bool>,
     tasks: [JoinHandle<()>; 2],
 }
 
@@ -83,6 +84,7 @@ impl Uplinks {
         let (sender, uplinks) = watch::channel(observe(&interfaces, &names, &mut ignored).await?);
         let mut routing = Routing::observe(&interfaces).await?;
         let (routing_sender, custom_routing) = watch::channel(routing.is_custom);
+        let (uniform_sender, uniform_routing) = watch::channel(routing.is_uniform());
         let (mtu_sender, route_mtus) = watch::channel(observe_route_mtus(&interfaces).await?);
 
         let observer = tokio::spawn(async move {
@@ -117,6 +119,8 @@ impl Uplinks {
                     Ok(routing.is_custom)
                 };
                 publish(&routing_sender, &mut routing_changed, is_custom).await;
+                let is_uniform = routing.is_uniform() && !routing_changed;
+                uniform_sender.send_if_modified(|it| std::mem::replace(it, is_uniform) != *it);
             }
             tracing::error!("netlink event stream ended; interface changes are no longer tracked");
         });
@@ -124,6 +128,7 @@ impl Uplinks {
             uplinks,
             route_mtus,
             custom_routing,
+            uniform_routing,
             tasks: [reader, observer],
         })
     }
@@ -147,6 +152,13 @@ impl Uplinks {
     #[must_use]
     pub fn custom_routing(&self) -> watch::Receiver<bool> {
         self.custom_routing.clone()
+    }
+
+    /// Whether all flows to a destination are known to have the same next hop, now and after every
+    /// change. Rules and multipath routes end that.
+    #[must_use]
+    pub fn uniform_routing(&self) -> watch::Receiver<bool> {
+        self.uniform_routing.clone()
     }
 }
 

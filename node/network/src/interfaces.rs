@@ -16,6 +16,10 @@ use tokio_util::sync::CancellationToken;
 /// The pause before a retry after an error. If the error came from an interface that has just
 /// disappeared, the event for it comes earlier.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// The time for which programs trust that routes are uniform, and the interval of its renewal.
+/// Without the daemon, they then look up the route of each flow again.
+const ROUTE_LEASE: Duration = Duration::from_secs(10);
+const RENEW_AFTER: Duration = Duration::from_secs(4);
 
 /// The node's external interfaces.
 pub(crate) struct Interfaces {
@@ -81,6 +85,33 @@ impl Interfaces {
 
     /// Applies every change until `stop`.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
+        tokio::select! {
+            () = self.apply_changes(stop) => {}
+            () = self.renew_route_lease() => {}
+        }
+    }
+
+    /// Returns only if routes are no longer watched.
+    async fn renew_route_lease(&self) {
+        let mut uniform_routing = self.uplinks.uniform_routing();
+        loop {
+            let is_uniform = *uniform_routing.borrow_and_update();
+            let lease = is_uniform.then_some(ROUTE_LEASE);
+            if let Err(error) = self.datapath.set_uniform_routing(lease) {
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to renew the lease of cached next hops; they expire"
+                );
+            }
+
+            tokio::select! {
+                () = tokio::time::sleep(RENEW_AFTER), if is_uniform => {}
+                changed = uniform_routing.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    async fn apply_changes(&self, stop: CancellationToken) {
         let mut uplinks = self.uplinks.subscribe();
         let mut route_mtus = self.uplinks.route_mtus();
         let mut custom_routing = self.uplinks.custom_routing();

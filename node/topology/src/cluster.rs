@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use ipnet::IpNet;
@@ -20,6 +21,9 @@ use tokio::runtime::Runtime;
 use crate::host::{Home, ONE_AT_A_TIME, Pins, open_datapath, unique_tag, write_sysctl};
 use crate::server::{POD_PORT, Server};
 use crate::switch::{INTERFACE, OUTSIDE, OUTSIDE_V6, create_switch, node_addresses, plug};
+
+/// No daemon renews the lease of cached next hops, so it outlasts any test or benchmark.
+const ROUTE_LEASE: Duration = Duration::from_hours(24);
 
 /// Settings of a cluster.
 #[derive(Clone, Debug)]
@@ -294,6 +298,8 @@ impl Cluster {
                 .sync_route_mtus(&uplinks.route_mtus().borrow())?;
             node.datapath()
                 .set_custom_routing(*uplinks.custom_routing().borrow())?;
+            node.datapath()
+                .set_uniform_routing(uplinks.uniform_routing().borrow().then_some(ROUTE_LEASE))?;
         }
         Ok(())
     }
@@ -405,6 +411,7 @@ impl Member {
         ))?;
         let interfaces = uplinks.subscribe().borrow().clone();
         serve_interfaces(&datapath, &netns, &interfaces)?;
+        datapath.set_uniform_routing(Some(ROUTE_LEASE))?;
         let shared = Arc::new(Shared {
             netns: Arc::clone(&netns),
             datapath: parking_lot::Mutex::new(Some(Arc::new(datapath))),

@@ -104,8 +104,9 @@ impl Route {
         find_route(packet, self, dst, flags)
     }
 
+    /// Whether there is a route, even if its neighbor is not resolved.
     #[inline(always)]
-    fn is_found(&self) -> bool {
+    pub fn is_found(&self) -> bool {
         matches!(self.result as u32, 0 | BPF_FIB_LKUP_RET_NO_NEIGH)
     }
 
@@ -163,6 +164,20 @@ impl Route {
             unsafe { self.fib.__bindgen_anon_4.ipv6_dst },
             self.fib.family == AF_INET,
         )
+    }
+
+    /// The neighbor's and the interface's MAC address, as the first words of a frame, after
+    /// [`Route::find_with_neighbor`]. `None` if the neighbor is not resolved.
+    #[inline(always)]
+    pub fn macs(&self) -> Option<[u32; 3]> {
+        // SAFETY: `dmac` follows `smac`, which follows whole words.
+        let [a, b, c]: [u32; 3] = unsafe {
+            (&raw const self.fib)
+                .byte_add(core::mem::offset_of!(bpf_fib_lookup, smac))
+                .cast::<[u32; 3]>()
+                .read()
+        };
+        (self.result == 0).then_some([b >> 16 | c << 16, c >> 16 | a << 16, a >> 16 | b << 16])
     }
 
     /// The host's address for the route, after a lookup with `BPF_FIB_LOOKUP_SRC`. An IPv4 route

@@ -6,10 +6,11 @@ use skep_logic::set_hops;
 
 use crate::context::Context;
 use crate::kernel::packet::AnyPacket as _;
-use crate::kernel::skb::{Skb, mark, redirect_peer};
+use crate::kernel::skb::{Skb, mark, redirect, redirect_peer};
 use crate::kernel::tunnel::encapsulate;
 use crate::observe::failure::note_delivery;
 use crate::step::{Step, Stop};
+use crate::table::hop::Hop;
 
 /// Delivers the packet to the pod `cx.dst`.
 #[global]
@@ -32,12 +33,27 @@ pub fn to_sender(skb: Skb) -> Step {
 #[inline(always)]
 pub fn to_next_hop(skb: Skb, cx: &mut Context, is_decided: bool) -> Step {
     hop(skb, cx)?;
-
-    // With encryption, `host_egress` must check every packet.
-    if is_decided && !cx.is_on(ConfigFlags::ENCRYPTED) {
-        skb.set_mark(mark::DECIDED);
+    if is_decided {
+        skip_host_egress(skb, cx);
     }
     cx.route.redirect()
+}
+
+/// Sends the packet to a next hop from the cache.
+#[inline(always)]
+pub fn to_cached_hop(skb: Skb, cx: &mut Context, next: &Hop) -> Step {
+    hop(skb, cx)?;
+    skb.store(0, &next.macs, false)?;
+    skip_host_egress(skb, cx);
+    redirect(next.ifindex)
+}
+
+#[inline(always)]
+fn skip_host_egress(skb: Skb, cx: &Context) {
+    // With encryption, `host_egress` must check every packet.
+    if !cx.is_on(ConfigFlags::ENCRYPTED) {
+        skb.set_mark(mark::DECIDED);
+    }
 }
 
 /// Sends the packet through the tunnel to `cx.node`.

@@ -15,6 +15,7 @@ use crate::pipeline::{classify, deliver};
 use crate::slow_path::split::is_splittable;
 use crate::step::{Step, Stop, drop_if};
 use crate::table::address::{find_egress, find_interface, is_secondary, is_uplink};
+use crate::table::hop::{Class, find_hop, has_uniform_routes, store_hop};
 
 /// Forwards the packet to another node, or out of the cluster. The host stack gets the packet, and
 /// answers it, if it is too large, or has no route through an external interface.
@@ -22,11 +23,19 @@ use crate::table::address::{find_egress, find_interface, is_secondary, is_uplink
 pub fn route_packet(skb: Skb, cx: &mut Context) -> Step {
     // The administrator's routes may divert packets for pods. A node's address has no route into
     // the tunnel to compare with.
-    if cx.remote.contains(RemoteFlags::TUNNEL)
+    let is_routed = if cx.remote.contains(RemoteFlags::TUNNEL)
         && (!cx.remote.contains(RemoteFlags::PODS) || leads_to(skb, cx, cx.overlay))
     {
         tunnel(skb, cx)?;
-    } else if find(skb, cx) {
+        false
+    } else if may_share_hop(cx) {
+        send_by_cached_hop(skb, cx)?;
+        find_and_cache(skb, cx)
+    } else {
+        find(skb, cx)
+    };
+
+    if is_routed {
         let is_uplink = is_uplink(cx.route.fib.ifindex);
         let leaves = cx.is_from_pod() && cx.remote.is_empty();
         // The host's netfilter rules for a secondary interface must see the packets of pods.
@@ -62,14 +71,64 @@ pub fn find(skb: Skb, cx: &mut Context) -> bool {
 
 #[global]
 fn find_as_linux(packet: impl AnyPacket, cx: &mut Context, len: u16) -> bool {
+    prepare_as_linux(cx, packet.ifindex(), len);
+    cx.route.find(packet, &cx.ip.dst, 0)
+}
+
+#[inline(always)]
+fn prepare_as_linux(cx: &mut Context, ifindex: u32, len: u16) {
     let from = if cx.is_rewritten {
         &cx.arrived
     } else {
         &cx.flow.tuple
     };
     cx.route
-        .prepare_flow_lookup(packet.ifindex(), &cx.ip, from, &cx.flow.tuple, len)
-        .find(packet, &cx.ip.dst, 0)
+        .prepare_flow_lookup(ifindex, &cx.ip, from, &cx.flow.tuple, len);
+}
+
+/// Whether the hop cache is for this packet: a pod's, to another node or its pods.
+#[inline(always)]
+fn may_share_hop(cx: &Context) -> bool {
+    cx.is_from_pod()
+        && cx.remote.intersects(RemoteFlags::PODS | RemoteFlags::NODE)
+        // An ICMP error is routed by the packet that it quotes.
+        && cx.flow.transport == Transport::Ports
+        && !cx.is_on(ConfigFlags::CUSTOM_ROUTING)
+}
+
+/// Sends the packet the way of an earlier one to its destination, if there was one a moment ago.
+#[inline(always)]
+fn send_by_cached_hop(skb: Skb, cx: &mut Context) -> Step {
+    let len = skb.packet_len(&cx.ip);
+    let Some(hop) = find_hop(&cx.ip.dst, Class::ROUTED).filter(|hop| len <= hop.len_max) else {
+        return Ok(());
+    };
+    note_decision(skb, cx, Metric::PodToLink);
+    deliver::to_cached_hop(skb, cx, hop)
+}
+
+/// As [`find`], and stores the next hop. The packet itself still goes through the neighbor table,
+/// which keeps the kernel probing the neighbor.
+#[global]
+fn find_and_cache(skb: Skb, cx: &mut Context) -> bool {
+    let len = skb.packet_len(&cx.ip);
+    if !has_uniform_routes() {
+        return find_as_linux(skb, cx, len);
+    }
+
+    prepare_as_linux(cx, skb.ifindex(), len);
+    cx.route.find_with_neighbor(skb, &cx.ip.dst, 0);
+    let ifindex = cx.route.fib.ifindex;
+    if is_uplink(ifindex)
+        && !is_secondary(ifindex)
+        && let Some(macs) = cx.route.macs()
+        && let Some(hop) = store_hop(&cx.ip.dst, Class::ROUTED)
+    {
+        hop.macs = macs;
+        hop.ifindex = ifindex;
+        hop.len_max = len;
+    }
+    cx.route.is_found()
 }
 
 /// Delivers the packet to its local pod. If the routes lead elsewhere, the host stack gets it.

@@ -18,6 +18,7 @@ mod faults;
 mod fragments;
 mod fuzz;
 mod history;
+mod hop_cache;
 mod host_port;
 mod ids;
 mod interfaces;
