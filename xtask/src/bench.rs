@@ -166,7 +166,7 @@ fn measure(
             None => Ok(upstream::packages()?.join("bin").join(name)),
         }
     };
-    if let "dispatch" | "chart" = benchmark.name {
+    if let "dispatch" | "forward" | "chart" = benchmark.name {
         // `skep` would fall back to a lab on PATH, which is of another build.
         ensure!(
             skep.with_file_name("skep-lab").is_file(),
@@ -180,9 +180,9 @@ fn measure(
             return upstream::measure_chart(skep, out, flags)
                 .and_then(|()| record::merge_chart(out));
         }
-        "dispatch" => {
+        name @ ("dispatch" | "forward") => {
             command = Command::new(skep);
-            command.args(["bench", "dispatch", "--out"]).arg(out);
+            command.args(["bench", name, "--out"]).arg(out);
             if args.peer.is_some() || flags.iter().any(|flag| flag.contains("kube-proxy-")) {
                 command.arg("--kube-proxy").arg(peer("kube-proxy")?);
             }

@@ -3,12 +3,14 @@
 //! `skep bench` has the same arguments. They are in a crate of their own, so that `skep` can check
 //! them and generate its help, manual and completions without linking the lab.
 
+mod forward;
 mod subject;
 
 use std::path::PathBuf;
 
 use clap::{Parser, Subcommand, ValueEnum};
 
+pub use forward::{Balancer, Forward, ForwardLoad};
 pub use subject::{Family, Path, Subject};
 
 /// The environment variable in which `skep` passes its own path to the lab.
@@ -27,6 +29,8 @@ pub struct Args {
 pub enum Verb {
     #[allow(missing_docs, reason = "the help text is that of its arguments")]
     Dispatch(Dispatch),
+    #[allow(missing_docs, reason = "the help text is that of its arguments")]
+    Forward(Forward),
     #[allow(missing_docs, reason = "the help text is that of its arguments")]
     Cluster(Cluster),
     /// The processes in the pods of `skep bench cluster`.

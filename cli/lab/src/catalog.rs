@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use k8s_openapi::api::core::v1::Service as ServiceObject;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::{Value, json};
+use skep_balancing::FORWARDING_MODE;
 
 use crate::family::{Family, FamilyExt as _, family_of, low_bits};
 
@@ -122,6 +123,10 @@ pub(crate) struct Service {
     pub(crate) cluster_ip: IpAddr,
     /// Only targets have one.
     pub(crate) node_port: Option<u16>,
+    /// The address for clients outside. Only a Service with a node port has one.
+    pub(crate) external_ip: Option<IpAddr>,
+    /// Whether it asks Skep for direct server return.
+    pub(crate) has_direct_return: bool,
     pub(crate) endpoints: Vec<SocketAddr>,
     /// The endpoint that the last one has replaced.
     pub(crate) replaced: Option<SocketAddr>,
@@ -276,6 +281,8 @@ impl Catalog {
             protocol,
             cluster_ip,
             node_port,
+            external_ip: None,
+            has_direct_return: false,
             endpoints,
             replaced: None,
         });
@@ -283,6 +290,21 @@ impl Catalog {
 }
 
 impl Service {
+    /// A TCP Service with an external address, and up to 250 endpoints on the other node.
+    pub(crate) fn external(family: Family, endpoints: u32) -> Self {
+        let endpoint = |pod| SocketAddr::new(family.remote_pod(pod as u8), FIRST_PORT);
+        Self {
+            name: "external".to_owned(),
+            protocol: Protocol::Tcp,
+            cluster_ip: family.address(CLUSTER_IPS),
+            node_port: Some(NODE_PORTS),
+            external_ip: Some(family.external_ip()),
+            has_direct_return: false,
+            endpoints: (1..=endpoints).map(endpoint).collect(),
+            replaced: None,
+        }
+    }
+
     /// Replaces the last endpoint.
     pub(crate) fn move_endpoint(&mut self) {
         let Some(endpoint) = self.endpoints.last_mut() else {
@@ -307,14 +329,21 @@ impl Service {
         if let Some(node_port) = self.node_port {
             port["nodePort"] = node_port.into();
         }
-        json!({
+        let mut object = json!({
             "apiVersion": "v1", "kind": "Service",
             "metadata": {"namespace": "default", "name": self.name},
             "spec": {
                 "type": if self.node_port.is_some() { "NodePort" } else { "ClusterIP" },
                 "clusterIP": self.cluster_ip, "clusterIPs": [self.cluster_ip], "ports": [port],
             },
-        })
+        });
+        if let Some(address) = self.external_ip {
+            object["spec"]["externalIPs"] = json!([address]);
+        }
+        if self.has_direct_return {
+            object["metadata"]["annotations"] = json!({FORWARDING_MODE: "dsr"});
+        }
+        object
     }
 
     /// The endpoints, in one slice for each port that they have.

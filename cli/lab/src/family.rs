@@ -28,6 +28,30 @@ pub(crate) trait FamilyExt: Copy {
         )
     }
 
+    /// The node of the remote servers.
+    fn other_node(self) -> IpAddr {
+        self.pick(
+            [192, 168, 77, 12].into(),
+            [0xfd00, 0x77, 0, 0, 0, 0, 0, 0x12].into(),
+        )
+    }
+
+    /// A pod of that node, by its number from 1.
+    fn remote_pod(self, pod: u8) -> IpAddr {
+        self.pick(
+            [10, 42, 2, pod].into(),
+            [0xfd00, 0x42, 2, 0, 0, 0, 0, pod.into()].into(),
+        )
+    }
+
+    /// A Service's address for clients outside.
+    fn external_ip(self) -> IpAddr {
+        self.pick(
+            [203, 0, 113, 1].into(),
+            [0xfd00, 0x203, 0, 0, 0, 0, 0, 1].into(),
+        )
+    }
+
     /// The pods' addresses. Other clients of a Service are masqueraded.
     fn cluster_cidr(self) -> &'static str {
         self.pick("10.42.0.0/16", "fd00:42::/32")

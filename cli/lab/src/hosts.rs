@@ -2,18 +2,23 @@
 //! all subjects, so that all get the same Services.
 
 use std::net::IpAddr;
+use std::os::fd::OwnedFd;
 
 use anyhow::{Result, ensure};
+use nix::net::if_::if_nametoindex;
 use skep_bpf::Xdp;
 use skep_guard::{Cgroup, Netns};
 use skep_topology::{
     Cluster, INTERFACE, OUTSIDE_V6, Offload, Plain, SNAT_ADDRESSES_DEFAULT, Setup, inside,
-    set_offload, write_sysctl,
+    set_offload, write_sysctl, xdp_pass_all,
 };
 
 use crate::family::{Family, FamilyExt as _};
 use crate::load::Server;
 use crate::subject::{Path, Subject};
+
+/// The switch's end of the first node's interface.
+pub(crate) const SWITCH_PORT: &str = "node1";
 
 /// The pod network implementation.
 enum Network {
@@ -25,6 +30,7 @@ enum Network {
 pub(crate) struct Hosts {
     // Fields are dropped in this order: servers before their namespaces.
     _servers: [Server; 2],
+    _xdp_peer: Option<OwnedFd>,
     network: Network,
 }
 
@@ -42,6 +48,7 @@ impl Hosts {
         let cgroup = Cgroup::create(&format!("{}-clients", plain.nodes[0].name()))?;
         Ok(Self {
             _servers: servers,
+            _xdp_peer: None,
             network: Network::Linux(plain, cgroup),
         })
     }
@@ -64,9 +71,11 @@ impl Hosts {
             );
         }
         as_on_a_wire(&cluster.outside, &cluster.nodes[1].netns);
+        let mut xdp_peer = None;
         if xdp == Xdp::Native {
-            // A veth only receives from XDP if its other end has GRO on.
-            set_offload(&cluster.switch, "node1", Offload::Gro, true);
+            // The next host's NIC would merge the segments that XDP sends one by one.
+            set_offload(&cluster.switch, SWITCH_PORT, Offload::Gro, true);
+            xdp_peer = Some(receive_from_xdp(&cluster.switch)?);
         }
         let server = |node, pod| {
             Server::start(
@@ -77,6 +86,7 @@ impl Hosts {
         };
         Ok(Self {
             _servers: [server(0, 1)?, server(1, 0)?],
+            _xdp_peer: xdp_peer,
             network: Network::Skep(cluster),
         })
     }
@@ -142,13 +152,18 @@ impl Hosts {
     }
 }
 
+/// Lets the switch receive what the first node sends with `XDP_TX`, until the result is closed.
+pub(crate) fn receive_from_xdp(switch: &Netns) -> Result<OwnedFd> {
+    switch.enter(|| Ok(xdp_pass_all(if_nametoindex(SWITCH_PORT)?)?))?
+}
+
 fn server_addresses(far: bool) -> [IpAddr; 2] {
     [Family::Ipv4, Family::Ipv6].map(|family| family.server(far))
 }
 
 /// Adds IPv6 addresses and routes that mirror those for IPv4. Nodes also get link-local addresses
 /// without DAD, because they need one to solicit a neighbor for a forwarded packet.
-fn add_ipv6(plain: &Plain) -> Result<()> {
+pub(crate) fn add_ipv6(plain: &Plain) -> Result<()> {
     let ip = |netns: &Netns, line: &str| {
         netns.ip(&["-6"]
             .into_iter()

@@ -3,7 +3,7 @@
 //!
 //! [`dispatch::run`] creates hosts for each subject as network namespaces, gives all of them the
 //! same Services, and sends the same load to all in turns. [`cluster::run`] sends the same loads
-//! between pods of an existing cluster.
+//! between pods of an existing cluster. [`forward::run`] times one node with crafted frames.
 //!
 //! Invariants: the machine's own network does not change. Only the timed loads of one subject run
 //! at a time. Measurements that this machine cannot run are skipped, with the reason in the results.
@@ -25,6 +25,7 @@ mod dispatch;
 mod family;
 mod feed;
 mod flows;
+mod forward;
 mod hosts;
 mod lab;
 mod load;
@@ -43,7 +44,9 @@ use std::process::ExitCode;
 use anstream::println;
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
-use skep_benchmark::{Results, Row, Verdict, compare, overview, settings, table, write_report};
+use skep_benchmark::{
+    Results, Row, Verdict, compare, left_out, overview, settings, table, write_report,
+};
 use skep_lab_args::{Args, Detail, FailOn, Output, Subject, Verb};
 
 use crate::catalog::Position;
@@ -80,6 +83,8 @@ fn print(results: &Results, detail: Detail) {
         Detail::Table if results.bench == "cluster" => {
             println!("{}", overview(results, SERVICE, DIRECT));
         }
+        // Each subject of Skep needs its own ratio.
+        Detail::Table if results.bench == "forward" => println!("{}", table(results)),
         // nftables is becoming the default of kube-proxy.
         Detail::Table => println!(
             "{}",
@@ -89,6 +94,9 @@ fn print(results: &Results, detail: Detail) {
     }
     if results.bench == "dispatch" {
         print_ratios(results);
+    }
+    for line in left_out(results) {
+        println!("Left out: {line}");
     }
 }
 
@@ -133,6 +141,11 @@ fn run(args: &Args) -> Result<ExitCode> {
             let results = dispatch::run(lab)?;
             print(&results, lab.output);
             println!("\n{}", write_report(&results, &lab.out)?.display());
+        }
+        Verb::Forward(args) => {
+            let results = forward::run(args)?;
+            print(&results, Detail::Table);
+            println!("\n{}", write_report(&results, &args.out)?.display());
         }
         Verb::Cluster(args) => {
             if let Some(results) = cluster::run(args)? {

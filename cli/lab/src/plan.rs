@@ -321,7 +321,7 @@ impl Plan {
 }
 
 /// The given values, sorted and deduplicated, or the default if there are none.
-fn given_or<T: Copy + Ord>(given: &[T], default: &[T]) -> Vec<T> {
+pub(crate) fn given_or<T: Copy + Ord>(given: &[T], default: &[T]) -> Vec<T> {
     let mut all = if given.is_empty() { default } else { given }.to_vec();
     all.sort_unstable();
     all.dedup();

@@ -4,9 +4,10 @@ mod iptables;
 mod ipvs;
 mod nftables;
 
+use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use skep_guard::Netns;
 
 use crate::catalog::Service;
@@ -25,7 +26,26 @@ pub(crate) enum Engine {
     Ipvs,
 }
 
+/// Puts SYNPROXY before the nftables rules of a Service's external address.
+pub(crate) fn synproxy(address: IpAddr) -> Vec<Batch> {
+    // Otherwise conntrack would pick up the client's ACK as a connection.
+    let loose = "/proc/sys/net/netfilter/nf_conntrack_tcp_loose";
+    vec![
+        Batch::new(&["tee", loose], "0".to_owned()),
+        Batch::new(&["nft", "-f", "-"], nftables::synproxy(address)),
+    ]
+}
+
 impl Engine {
+    /// Fails if the lab has no rules of a family for this engine.
+    pub(crate) fn ensure_family(self, family: Family) -> Result<()> {
+        ensure!(
+            self != Engine::Ipvs || family == Family::Ipv4,
+            "the lab runs this subject with IPv4 only"
+        );
+        Ok(())
+    }
+
     /// Removes all rules of a family and writes those that every node has.
     pub(crate) fn reset(self, node: &Netns, family: Family, timeout: Duration) -> Result<()> {
         let iptables = |program| {

@@ -500,7 +500,7 @@ fn frontend(service: &catalog::Service, path: Path) -> SocketAddr {
 }
 
 /// Applies objects as Skep's daemon does for its watches. Returns the duration.
-fn apply(
+pub(crate) fn apply(
     model: &mut Model,
     datapath: &Datapath,
     objects: &[(ServiceObject, Vec<EndpointSlice>)],

@@ -48,7 +48,7 @@ pub use report::{ReportError, draw_plots, write_report};
 pub use results::{Results, ResultsError, SCHEMA};
 pub use row::{Row, Settings, Skipped, describe, settings};
 pub use summary::Summary;
-pub use table::table;
+pub use table::{left_out, table};
 pub use turns::{Turn, Turns};
 pub use unit::Unit;
 pub use world::World;

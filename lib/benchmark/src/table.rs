@@ -140,7 +140,7 @@ pub(crate) fn render_cells(columns: &[Column<'_>], rows: Vec<Vec<String>>) -> St
 }
 
 /// The skipped measurements, one per line.
-pub(crate) fn left_out(results: &Results) -> Vec<String> {
+pub fn left_out(results: &Results) -> Vec<String> {
     let name = |subject: &str, settings: &Settings| match (subject, settings.is_empty()) {
         ("", true) => "everything".to_owned(),
         ("", false) => describe(settings),

@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 use crate::row::{Row, Settings, Skipped};
 use crate::unit::Unit;
 
+/// The difference between equal subjects from which a measurement says nothing.
+const UNSTEADY: f64 = 1.0 / 3.0;
+
 /// The measurements that are taken at one set of settings, e.g. with 10,000 Services. An
 /// interrupted run continues after the last complete world.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -55,6 +58,39 @@ impl World {
         });
     }
 
+    /// Drops the measurements that this host could not repeat, for all subjects, and records them
+    /// as skipped. `controls` are some of the rows once more, as measured in the same rounds by an
+    /// equal subject. A measurement is dropped if one of the two is a third above the other.
+    ///
+    /// Counts and ratios stay, because they are mostly near zero.
+    pub fn drop_unsteady(&mut self, controls: &[Row]) {
+        for control in controls {
+            let is_alike =
+                |row: &Row| row.metric == control.metric && row.settings == control.settings;
+            let mut alike = self.rows.iter().filter(|row| is_alike(row));
+            let original = alike.find(|row| row.subject == control.subject);
+            let Some(ratio) = original.and_then(|row| control.over(row)) else {
+                continue;
+            };
+            let difference = ratio.median.max(ratio.median.recip()) - 1.0;
+            if control.unit.more_is_better().is_none() || difference < UNSTEADY {
+                continue;
+            }
+
+            self.rows.retain(|row| !is_alike(row));
+            self.skipped.push(Skipped {
+                subject: String::new(),
+                settings: control.settings.clone(),
+                reason: format!(
+                    "{} was dropped, because two equal runs of {} differ by {:.0} %",
+                    control.metric,
+                    control.subject,
+                    100.0 * difference
+                ),
+            });
+        }
+    }
+
     /// Records that a subject was left out, and why.
     pub fn skip(&mut self, subject: &str, reason: impl Into<String>) {
         let subject = subject.to_owned();
@@ -71,6 +107,33 @@ impl World {
 mod tests {
     use super::World;
     use crate::{Unit, settings};
+
+    #[test]
+    fn measurements_in_which_equal_subjects_differ_by_a_third_are_dropped() {
+        let [mut world, mut control] = [World::default(), World::default()];
+        for (metric, unit, again) in [
+            ("steady", Unit::Seconds, 13.0),
+            ("slower", Unit::Seconds, 13.4),
+            ("faster", Unit::PerSecond, 7.4),
+            ("failures", Unit::Count, 30.0),
+        ] {
+            world.add("skep", metric, unit, 1.0);
+            world.add("peer", metric, unit, 10.0);
+            control.add("peer", metric, unit, again);
+        }
+        world.drop_unsteady(&control.rows);
+
+        let kept: Vec<_> = world.rows.iter().map(|row| &row.metric).collect();
+        assert_eq!(kept, ["steady", "steady", "failures", "failures"]);
+        let reasons: Vec<_> = world.skipped.iter().map(|it| &it.reason).collect();
+        assert_eq!(
+            reasons,
+            [
+                "slower was dropped, because two equal runs of peer differ by 34 %",
+                "faster was dropped, because two equal runs of peer differ by 35 %",
+            ]
+        );
+    }
 
     #[test]
     fn samples_are_collected_by_metric() {

@@ -30,6 +30,8 @@ const ROUTE_LEASE: Duration = Duration::from_hours(24);
 pub struct Setup {
     /// Number of nodes.
     pub nodes: u8,
+    /// Further nodes, to which the others have routes, but which do not exist.
+    pub absent_nodes: u8,
     /// The initial sizes of the maps.
     pub sizes: skep_bpf::Sizes,
     /// Number of pods on each node.
@@ -165,6 +167,7 @@ impl Default for Setup {
     fn default() -> Self {
         Self {
             nodes: 2,
+            absent_nodes: 0,
             sizes: skep_bpf::Sizes::default(),
             pods: 1,
             routing: RoutingMode::Native,
@@ -182,6 +185,23 @@ impl Default for Setup {
 }
 
 impl Setup {
+    fn node_spec(&self, number: u8) -> Result<NodeSpec> {
+        let mut addresses = node_addresses(number).to_vec();
+        if self.over_ipv6 {
+            // Nodes reach each other by their first address.
+            addresses.reverse();
+        }
+        Ok(NodeSpec {
+            name: format!("node{number}"),
+            addresses,
+            pod_cidrs: vec![
+                format!("10.42.{number}.0/24").parse()?,
+                format!("fd00:42:{number}::/64").parse()?,
+            ],
+            ..NodeSpec::default()
+        })
+    }
+
     fn datapath_options(&self, pins: &Path, cgroup: &Path, addresses: &[IpAddr]) -> Options {
         let mut options = Options::new(pins, cgroup);
         options.masquerade = true;
@@ -241,7 +261,10 @@ impl Cluster {
             )?);
         }
 
-        let specs: Vec<NodeSpec> = nodes.iter().map(|node| node.spec.clone()).collect();
+        let mut specs: Vec<NodeSpec> = nodes.iter().map(|node| node.spec.clone()).collect();
+        for absent in 1..=setup.absent_nodes {
+            specs.push(setup.node_spec(setup.nodes + absent)?);
+        }
         for node in &mut nodes {
             let spec = plan_routing(&specs, &node.spec.name, setup.routing, &setup.listed);
             anyhow::ensure!(spec.problems.is_empty(), "{:?}", spec.problems);
@@ -362,21 +385,7 @@ impl Member {
         let netns = Arc::new(Netns::create(&format!("{tag}-{name}"))?);
         let addresses = node_addresses(number);
         plug(switch, &netns, &name, &addresses)?;
-        let pod_cidrs: Vec<IpNet> = vec![
-            format!("10.42.{number}.0/24").parse()?,
-            format!("fd00:42:{number}::/64").parse()?,
-        ];
-        let mut spec = NodeSpec {
-            name: name.clone(),
-            addresses: addresses.to_vec(),
-            pod_cidrs,
-            ..NodeSpec::default()
-        };
-
-        if setup.over_ipv6 {
-            // Nodes reach each other by their first address.
-            spec.addresses.reverse();
-        }
+        let mut spec = setup.node_spec(number)?;
 
         let cgroup = Cgroup::create(&format!("{tag}-{name}"))?;
         let pins = Pins(skep_bpf::pin_dir(&format!("{tag}-{name}")));

@@ -9,7 +9,8 @@
 //!                       outside 192.168.77.1  ──┘
 //! ```
 //!
-//! [`Plain`] has the same hosts without any of Skep.
+//! [`Plain`] has the same hosts without any of Skep. A [`Wire`] replaces a node's port at the
+//! switch, and exchanges frames with the node.
 
 #![allow(
     clippy::arithmetic_side_effects,
@@ -20,15 +21,19 @@ mod cluster;
 mod host;
 mod offload;
 mod plain;
+mod program;
 mod server;
 mod stale;
 mod switch;
+mod wire;
 
 pub use cluster::{Cluster, Member, MemberPod, Setup, inside, moved};
 pub use host::{Home, ONE_AT_A_TIME, Pins, open_datapath, unique_tag, write_sysctl};
 pub use offload::{Offload, set_offload};
 pub use plain::Plain;
+pub use program::xdp_pass_all;
 pub use server::{POD_PORT, Server};
 pub use skep_cni::SNAT_ADDRESSES_DEFAULT;
 pub use stale::remove_stale;
 pub use switch::{INTERFACE, OUTSIDE, OUTSIDE_V6};
+pub use wire::{Received, Wire};

@@ -17,7 +17,8 @@ pub struct Plain {
     pub pods: Vec<Vec<Netns>>,
     /// The host outside. It reaches pods through the first node, and they reach it the same way.
     pub outside: Netns,
-    _switch: Netns,
+    /// The switch between all of them.
+    pub switch: Netns,
 }
 
 impl Plain {
@@ -34,13 +35,13 @@ impl Plain {
             nodes: Vec::new(),
             pods: Vec::new(),
             outside,
-            _switch: switch,
+            switch,
         };
 
         for number in 1..=2 {
             let node = Netns::create(&format!("{tag}-node{number}"))?;
             plug(
-                &plain._switch,
+                &plain.switch,
                 &node,
                 &format!("node{number}"),
                 &[address(number)],

@@ -37,7 +37,6 @@ pub use crafted::Crafted;
 pub use host::{has_interface_type, require};
 pub use plant::{
     delete_element, detach, drop_all, forget_flows, let_all_connect, rewriter, write_element,
-    xdp_pass_all,
 };
 pub use probe::{Try, try_all};
 pub use service::{backend, cluster_ip, node_port, service};

@@ -223,26 +223,6 @@ pub fn drop_all(ifindex: u32) -> io::Result<impl FnOnce() -> io::Result<()>> {
     })
 }
 
-/// Attaches an XDP program that passes every packet on an interface in the calling thread's network
-/// namespace. Closing the returned descriptor detaches it.
-///
-/// # Errors
-/// The kernel returns an error.
-pub fn xdp_pass_all(ifindex: u32) -> io::Result<OwnedFd> {
-    const PROG_TYPE_XDP: u64 = 6;
-    const ATTACH_XDP: u64 = 37;
-    /// `r0 = XDP_PASS; exit`
-    const CODE: [u64; 2] = [0x0000_0002_0000_00b7, 0x95];
-    let attr = [
-        PROG_TYPE_XDP | 2 << 32,
-        CODE.as_ptr() as u64,
-        c"GPL".as_ptr() as u64,
-    ];
-    let program = owned(bpf(PROG_LOAD, &attr)?);
-    let target = program.as_raw_fd() as u64 | u64::from(ifindex) << 32;
-    bpf(LINK_CREATE, &[target, ATTACH_XDP]).map(owned)
-}
-
 /// Attaches a third-party program, `proxy`, that allows every IPv4 `connect` in a cgroup. Closing
 /// the returned descriptor detaches it.
 ///

@@ -27,12 +27,19 @@ const PLAIN: Benchmark = Benchmark {
     flags: "",
 };
 
-pub(super) static BENCHMARKS: [Benchmark; 10] = [
+pub(super) static BENCHMARKS: [Benchmark; 11] = [
     Benchmark {
         name: "dispatch",
         title: "Service dispatch",
         flags: "--quick --latency-only --ports --services 100,10000 \
                 --subjects direct,skep,iptables-legacy,nftables,skep-proxy,kube-proxy-nftables",
+        ..PLAIN
+    },
+    Benchmark {
+        name: "forward",
+        title: "Balancing from outside",
+        tools: &[("nft", "nftables")],
+        flags: "--subjects skep,skep-xdp,nftables,nftables-synproxy",
         ..PLAIN
     },
     Benchmark {

@@ -86,6 +86,12 @@ pub(super) fn services(
                 "-A KUBE-NODEPORTS -m comment --comment default/{name}:http -m {protocol} -p {protocol} --dport {port} -j KUBE-EXT-{number:016X}"
             );
         }
+        if let Some(address) = service.external_ip {
+            let _ = writeln!(
+                table,
+                "-A KUBE-SERVICES -m comment --comment \"default/{name}:http external IP\" -m {protocol} -p {protocol} -d {address} --dport {PORT} -j KUBE-EXT-{number:016X}"
+            );
+        }
         if detailed(service) {
             detail(service, family.cluster_cidr(), &mut chains, &mut rules);
         }

@@ -11,8 +11,9 @@ use crate::catalog::{MASQUERADE_MARK, PORT, Service};
 use crate::family::{Family, FamilyExt as _};
 use crate::tool::Batch;
 
-const SETS: [(&str, &str); 3] = [
+const SETS: [(&str, &str); 4] = [
     ("KUBE-CLUSTER-IP", "hash:ip,port maxelem 131072"),
+    ("KUBE-EXTERNAL-IP", "hash:ip,port"),
     ("KUBE-NODE-PORT-TCP", "bitmap:port range 0-65535"),
     ("KUBE-NODE-PORT-UDP", "bitmap:port range 0-65535"),
 ];
@@ -44,6 +45,7 @@ pub(super) fn base() -> Vec<Batch> {
 -A POSTROUTING -j KUBE-POSTROUTING
 -A KUBE-SERVICES -s 127.0.0.0/8 -j RETURN
 -A KUBE-SERVICES ! -s {pods} -m set --match-set KUBE-CLUSTER-IP dst,dst -j KUBE-MARK-MASQ
+-A KUBE-SERVICES -m set --match-set KUBE-EXTERNAL-IP dst,dst -j KUBE-MARK-MASQ
 -A KUBE-SERVICES -m addrtype --dst-type LOCAL -j KUBE-NODE-PORT
 -A KUBE-SERVICES -m set --match-set KUBE-CLUSTER-IP dst,dst -j ACCEPT
 -A KUBE-NODE-PORT -p tcp -m set --match-set KUBE-NODE-PORT-TCP dst -j KUBE-MARK-MASQ
@@ -79,6 +81,7 @@ pub(super) fn services<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<B
         let frontends = [
             Some(format!("{ip}:{PORT}")),
             service.node_port.map(|port| format!("{node}:{port}")),
+            service.external_ip.map(|ip| format!("{ip}:{PORT}")),
         ];
         for frontend in frontends.into_iter().flatten() {
             let server = format!("--{protocol}-service {frontend}");
@@ -97,6 +100,10 @@ pub(super) fn services<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<B
         if service.replaced.is_none() {
             let _ = writeln!(addresses, "address add {ip}/32 dev lo");
             let _ = writeln!(sets, "add KUBE-CLUSTER-IP {ip},{protocol}:{PORT}");
+            if let Some(ip) = service.external_ip {
+                let _ = writeln!(addresses, "address add {ip}/32 dev lo");
+                let _ = writeln!(sets, "add KUBE-EXTERNAL-IP {ip},{protocol}:{PORT}");
+            }
         }
         if let Some(port) = service.node_port {
             let _ = writeln!(

@@ -4,9 +4,10 @@
 //! affinity and with the traffic policy `Cluster`.
 
 use std::fmt::Write as _;
+use std::net::IpAddr;
 
 use crate::catalog::{MASQUERADE_MARK, PORT, Service};
-use crate::family::{Family, FamilyExt as _};
+use crate::family::{Family, FamilyExt as _, family_of};
 
 /// An element of a map is written in a command for at most this many, because `nft` takes more time
 /// for longer ones.
@@ -75,6 +76,26 @@ table {ip} kube-proxy {{
     )
 }
 
+/// A table that answers the SYNs to a Service's address with cookies, as nft(8) describes it.
+pub(super) fn synproxy(address: IpAddr) -> String {
+    let ip = family_of(address).pick("ip", "ip6");
+    let to_service = format!("{ip} daddr {address} tcp dport {PORT}");
+    format!(
+        "table {ip} cookies {{
+  chain prerouting {{
+    type filter hook prerouting priority raw;
+    {to_service} tcp flags & (syn | ack) == syn notrack
+  }}
+  chain forward {{
+    type filter hook forward priority filter - 1;
+    {to_service} ct state invalid,untracked synproxy mss 1440 wscale 7 timestamp sack-perm
+    ct state invalid drop
+  }}
+}}
+"
+    )
+}
+
 /// The chains of the Services that are `written`, and their elements in the maps. Only
 /// these are written, as kube-proxy does it. A chain that exists is replaced.
 pub(super) fn services(
@@ -128,6 +149,11 @@ pub(super) fn services(
                 "add rule {ip} kube-proxy external-{name} goto service-{name}"
             );
             ports.push(format!("{protocol} . {port} : goto external-{name}"));
+        }
+        if let Some(address) = service.external_ip {
+            ips.push(format!(
+                "{address} . {protocol} . {PORT} : goto external-{name}"
+            ));
         }
     }
     chains.push_str(&rules);
