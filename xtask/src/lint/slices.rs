@@ -41,7 +41,8 @@ pub(crate) fn check(checkout: &Path) -> Result<()> {
         "grep",
         "--untracked",
         "-lE",
-        "discovery::v1|api::discovery",
+        // The brackets keep this line from matching.
+        "discovery::[v]1|api::[d]iscovery",
         "--",
         "*.rs",
     ]);
