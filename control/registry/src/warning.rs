@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, ResourceQuota, Secret, 
 use k8s_openapi::api::node::v1::RuntimeClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use skep_balancing::RUNS_CLIENTS;
 use skep_kubernetes::Quantity;
 
 pub(crate) use self::network::{endpoint_slice, endpoints, ingress, network_policy, service};
@@ -86,10 +87,19 @@ pub(crate) fn job(path: &str, spec: &JobSpec) -> Vec<String> {
 }
 
 pub(crate) fn node(new: &Node, _: Option<&Node>) -> Vec<String> {
+    let labels = new.metadata.labels.as_ref();
+    let runs_clients = labels.and_then(|labels| labels.get(RUNS_CLIENTS));
+    let mut found = Vec::new();
+    if runs_clients.is_some_and(|value| value.parse::<bool>().is_err()) {
+        found.push(format!(
+            "metadata.labels[{RUNS_CLIENTS}]: ignored, because it is neither \"true\" nor \"false\""
+        ));
+    }
+
     let Some(spec) = &new.spec else {
-        return Vec::new();
+        return found;
     };
-    let mut found = those([
+    found.extend(those([
         (
             spec.config_source.is_some(),
             "spec.configSource: the feature is removed",
@@ -98,7 +108,7 @@ pub(crate) fn node(new: &Node, _: Option<&Node>) -> Vec<String> {
             is_set(spec.external_id.as_ref()),
             "spec.externalID: this field is deprecated, and is unused by Kubernetes",
         ),
-    ]);
+    ]));
     found.extend(
         each(&spec.pod_cidrs)
             .filter_map(|(i, cidr)| network::cidr(format_args!("spec.podCIDRs[{i}]"), cidr)),

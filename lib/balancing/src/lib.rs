@@ -43,6 +43,8 @@ pub const SHARING_KEY: &str = "service.skep.io/load-balancer-sharing-key";
 pub const WEIGHT: &str = "service.skep.io/weight";
 /// Annotation of an EndpointSlice: the weights of its endpoints, as `ADDRESS=WEIGHT,...`.
 pub const WEIGHTS: &str = "service.skep.io/weights";
+/// The label that says whether a Node runs clients of Services, as `true` or `false`.
+pub const RUNS_CLIENTS: &str = "network.skep.io/runs-clients";
 
 /// The prefix of all these annotations.
 pub const PREFIX: &str = "service.skep.io/";

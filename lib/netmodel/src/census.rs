@@ -5,11 +5,10 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Node, Taint};
 use sha2::{Digest as _, Sha256};
+use skep_balancing::RUNS_CLIENTS;
 
 use crate::ZONE;
 
-/// The label that says whether a Node runs clients of Services, as `true` or `false`.
-pub const RUNS_CLIENTS: &str = "network.skep.io/runs-clients";
 /// Topology hints leave out the nodes with this label too.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// The prefix of the taints for a node's conditions, and for cordoning. Its pods keep running.

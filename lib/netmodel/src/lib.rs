@@ -57,7 +57,7 @@ mod workload;
 
 pub use adjust::Adjustments;
 pub use backups::Backups;
-pub use census::{Census, NodeId, RUNS_CLIENTS, runs_clients};
+pub use census::{Census, NodeId, runs_clients};
 pub use edit::Edit;
 pub use encryption::{
     Encryption, Keys, PublicKey, WIREGUARD_DEVICES, WIREGUARD_KEYS, WIREGUARD_POD_RANGES,
@@ -86,6 +86,7 @@ pub use routing::{
     Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSpec, SnatSpec, plan_mixed_routing,
     plan_routing,
 };
+pub use skep_balancing::RUNS_CLIENTS;
 pub use skep_balancing::{
     Algorithm, Options, PortRange, WEIGHT_DEFAULT, WEIGHTS, port_ranges, sleep,
 };

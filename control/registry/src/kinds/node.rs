@@ -296,6 +296,16 @@ mod tests {
     }
 
     #[test]
+    fn a_label_that_is_ignored_gets_a_warning() {
+        let warnings = |value| {
+            let labels = json!({skep_balancing::RUNS_CLIENTS: value});
+            Nodes::warnings(&node(json!({"metadata": {"labels": labels}})), None)
+        };
+        assert_eq!(warnings("false"), [""; 0]);
+        assert!(warnings("False")[0].contains("runs-clients]: ignored"));
+    }
+
+    #[test]
     fn table_row_matches_kubectl() {
         let object = node(json!({
             "metadata": {
