@@ -6,7 +6,7 @@
 //! between pods of an existing cluster. [`forward::run`] times one node with crafted frames.
 //!
 //! Invariants: the machine's own network does not change. Only the timed loads of one subject run
-//! at a time. Measurements that this machine cannot run are skipped, with the reason in the results.
+//! at a time. Measurements that this machine cannot run are skipped, and the results say why.
 //!
 //! Threads: each pod with a server has one for it. Clients run in threads of their own, and so do
 //! each subject's open flows and the endpoint changes.

@@ -24,7 +24,7 @@ use crate::flows::unshare_descriptors;
 use crate::load::{REPLY_TIMEOUT, reset_on_close};
 use crate::machine::ensure_memory;
 
-/// The connections that [`Route::hold`] tries to open. No subject's default table has room for more.
+/// The connections that [`Route::hold`] tries to open. No subject's default table holds more.
 pub(crate) const HELD_MAX: usize = 250_000;
 /// How long [`Route::repeated_syns`] runs: until the first connections leave the tables.
 pub(crate) const CLOSING_TIME: Duration = Duration::from_secs(120);

@@ -162,8 +162,8 @@ impl Config {
             &self.pod_cidrs[1]
         };
         let matches =
-            // The last word comes first, because only that differs between IPv4 addresses.
             |word: usize| addr.words()[word] & mask.words()[word] == network.words()[word];
+        // The last word comes first, because only that differs between IPv4 addresses.
         (mask.words()[0] != 0).then(|| matches(3) && matches(2) && matches(1) && matches(0))
     }
 

@@ -47,8 +47,8 @@ pub const TUNNEL_MAC: crate::Mac = [0x0a, 0x76, 0, 0, 0, 1];
 /// Network identifier of the cluster's tunnel.
 pub const OVERLAY_VNI: u32 = 0x73_6b_70;
 
-/// Key of `IPCACHE` and `SNAT_ADDRS`. The kernel expects the length of the prefix in bits, host order, and then the
-/// bytes.
+/// Key of `IPCACHE` and `SNAT_ADDRS`. The kernel expects the length of the prefix in bits, host
+/// order, and then the bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PrefixKey {

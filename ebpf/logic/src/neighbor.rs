@@ -66,6 +66,7 @@ impl Solicitation {
             return source != target && packet.read(ETH_LEN + 8, &mut self.source_mac);
         }
 
+        // An IPv4-mapped target would be taken for an announced IPv4 address.
         matches!(
             header,
             [0x86, 0xdd, _, _, _, _, _, _, PROTO_ICMPV6, ON_LINK_HOPS]
@@ -73,7 +74,6 @@ impl Solicitation {
             && packet.read(6, &mut self.source_mac)
             && packet.read(ETH_LEN + 8, &mut self.source.0)
             && packet.read(ICMP + 8, &mut self.target.0)
-            // A mapped target would be taken for an announced IPv4 address.
             && !self.target.is_v4()
     }
 

@@ -28,7 +28,7 @@ pub use self::backend::{
 };
 pub use self::frontend::{FrontendTables, Trie, find, is_any_node, is_service_address, lookup};
 pub use self::session::{
-    Liveness, decide_first_datagram, join_session, joins_session, liveness, session_liveness,
+    decide_first_datagram, join_session, joins_session, liveness, session_liveness,
 };
 pub use self::socket::{Action, Call, Deferral, Socket, decide_call, deferral};
 
@@ -72,6 +72,20 @@ pub enum History {
     Known,
     /// Another socket had that backend, and the sender only reuses its port (ADR 363).
     OtherSocket,
+}
+
+/// How strongly a connection binds its client to its backend, in ascending order.
+#[repr(u32)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Liveness {
+    /// The connection has expired, or one end has closed it.
+    Ended,
+    /// The backend has not accepted the connection yet.
+    Opening,
+    /// A UDP flow that has not expired, but may be a finished request.
+    Recent,
+    /// The connection is open, or the UDP stream is in use.
+    Open,
 }
 
 /// A backend, as a flow sees it.

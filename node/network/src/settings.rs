@@ -81,7 +81,8 @@ pub struct NetworkSettings {
     #[arg(long, value_name = "FIRST-LAST", value_parser = ports::<1024>)]
     pub snat_port_range: Option<RangeInclusive<u16>>,
     /// Addresses at the end of each pod CIDR that no pod gets. The node forwards connections from
-    /// them when its own address has no more ports towards a backend. 0, or a power of two up to 64.
+    /// them when its own address has no more ports towards a backend. 0, or a power of two up to
+    /// 64.
     #[arg(long, default_value_t = SNAT_ADDRESSES_DEFAULT, value_name = "N", value_parser = snat_addresses)]
     pub snat_addresses: u8,
     /// Give new pods netkit interfaces instead of veths, if the kernel has them.

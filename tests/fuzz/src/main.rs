@@ -78,9 +78,7 @@ fn handle_signals_on_own_stack() {
     };
     // SAFETY: the memory is never freed, and nothing else uses it.
     let result = unsafe { libc::sigaltstack(&stack, std::ptr::null_mut()) };
-    assert_eq!(result,
-        0
-    );
+    assert_eq!(result, 0);
 }
 
 fn seeds_of(texts: &[&str]) -> Vec<Vec<u8>> {

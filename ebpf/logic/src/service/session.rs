@@ -3,26 +3,12 @@
 use skep_abi::{CtRef, CtRow, CtState, CtTimeouts, Ip, Session, SvcFlags, Tuple};
 
 use super::backend::{is_chosen_usable, listed, propose_previous};
-use super::{Client, Decision, History, Query, Tables};
+use super::{Client, Decision, History, Liveness, Query, Tables};
 use crate::conntrack::{idle_ticks, ticks_left};
 use crate::copy;
 
 /// A UDP stream counts as open for about five seconds after a datagram.
 const STREAM_IDLE_TICKS: i32 = 20;
-
-/// How strongly a connection binds its client to its backend, in ascending order.
-#[repr(u32)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Liveness {
-    /// The connection has expired, or one end has closed it.
-    Ended,
-    /// The backend has not accepted the connection yet.
-    Opening,
-    /// A UDP flow that has not expired, but may be a finished request.
-    Recent,
-    /// The connection is open, or the UDP stream is in use.
-    Open,
-}
 
 /// Whether the connection that a query has decided is recorded in `SESSIONS`. One that has followed
 /// a session to a draining backend is not, or else a busy client would never leave that backend.

@@ -102,10 +102,10 @@ fn turns_around(frame: Frame, cx: &Context) -> bool {
         ifindex: frame.ifindex(),
         vlan: 0,
     };
+    // tc drops packets for the tunnel's port.
     cx.conn.is(CtKind::SERVICE)
         && cx.conn.has(CtEntryFlags::SNAT)
         && cx.conn.entry.ifindex == XDP_DEVICES.read_or_default(device)
-        // tc drops these packets.
         && (cx.overlay == 0 || cx.conn.entry.to.dst_port != tunnel_port())
 }
 

@@ -55,8 +55,8 @@ enum Action {
 
 impl Datapath {
     /// Probes idle orphans. Resets those that have not answered three times, and the connections
-    /// that [`Inspector::end_stale_flows`] has ended. A backend has `patience` for each answer. Call
-    /// it in the node's network namespace.
+    /// that [`Inspector::end_stale_flows`] has ended. A backend has `patience` for each answer.
+    /// Call it in the node's network namespace.
     ///
     /// # Errors
     /// A map cannot be read, or no socket can be opened.
@@ -254,7 +254,7 @@ impl Connection {
         }
     }
 
-    /// The client expects the number that it has acknowledged, or that after the server's last byte.
+    /// The client expects the number that it has acknowledged, or the end of the server's data.
     fn reset_client(&self, sender: &mut ResetSender) -> Result<(), Error> {
         let [client, server] = self.row.windows.peers;
         sender

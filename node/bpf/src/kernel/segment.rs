@@ -13,8 +13,8 @@ use skep_abi::{MARK_RESET, Mac, Tuple};
 
 const HOPS: u8 = 64;
 
-/// Sends RSTs by the routes of the calling thread's network namespace. This node's policies let them
-/// pass.
+/// Sends RSTs by the routes of the calling thread's network namespace. This node's policies let
+/// them pass.
 #[derive(Default)]
 pub(crate) struct ResetSender {
     /// For IPv4 and IPv6. Each is opened when it is needed, because a host may lack IPv6.

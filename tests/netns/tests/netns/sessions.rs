@@ -203,10 +203,7 @@ fn early_media_needs_an_open_connection_and_the_consent_of_egress_policies() {
     let pod = &cluster.pod(0, 1).netns;
     let player = bind(&cluster.outside, 4_000);
 
-    for (family, outside) in [IpAddr::from(OUTSIDE), OUTSIDE_V6.into()]
-        .into_iter()
-        .enumerate()
-    {
+    for (family, outside) in [OUTSIDE, OUTSIDE_V6].into_iter().enumerate() {
         let play = |port| {
             bind(pod, port).send_to(b"rtp", (outside, 4_000)).unwrap();
         };

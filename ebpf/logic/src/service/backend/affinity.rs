@@ -49,8 +49,8 @@ pub fn follow_affinity<T: BackendTables>(
         Liveness::Recent => usable(&query.frontend),
         Liveness::Opening | Liveness::Ended => return false,
     };
+    // Connections to a dead node look open for days, so an ejection overrules them.
     tables.keep(query, count)
-        // Connections to a dead node look open for days.
         && tables
             .backend(query.backend.row)
             .is_some_and(|backend| !backend.flags.intersects(BackendFlags::EJECTED))

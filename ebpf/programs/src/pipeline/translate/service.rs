@@ -170,10 +170,10 @@ pub fn is_closed_external_port(cx: &mut Context) -> bool {
     let is_discovery = cx.ip.proto == PROTO_ICMPV6
         && cx.flow.transport == Transport::Portless
         && cx.ip.hops() == ON_LINK_HOPS;
+    // Beside another CNI, its service proxy may know a connection that is already open.
     Services.has_frontend(&SvcKey::external_address(cx.ip.dst))
         && !is_discovery
         && !is_left_to_netfilter(cx)
-        // Another service proxy may know the connection.
         && (cx.flow.opens || !cx.is_on(ConfigFlags::FOREIGN))
         && !is_pod_ip(&cx.ip.dst)
         && !find_egress(&cx.ip.src, &mut cx.egress)

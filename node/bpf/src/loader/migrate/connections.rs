@@ -1,5 +1,5 @@
-//! Moves connections into a new table: from one of another size or layout, or from the maps `NAT`, `CT` and
-//! `CT_CACHE` of layout versions up to 14.
+//! Moves connections into a new table: from one of another size or layout, or from the maps
+//! `NAT`, `CT` and `CT_CACHE` of layout versions up to 14.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -7,8 +7,8 @@
 //! * `push FLOW`: the server sends without a request.
 //! * `client-fin`, `server-fin`, `client-reset`, `server-reset` or `close`, with a `FLOW`.
 //! * `upload` or `download`, with `FLOW [slow|lossy|reordered]`: bulk data over TCP. With
-//!   `client-aborts-` or `server-aborts-` before the verb, that end then resets the connection while
-//!   more is being sent.
+//!   `client-aborts-` or `server-aborts-` before the verb, that end then resets the connection
+//!   while more is being sent.
 //! * `backends SERVICE POD+POD`, `replace POD`, `restart NODE`, `idle SECONDS`, `ip ARGUMENTS`.
 //!
 //! A `FLOW` is `CLIENT PORT tcp|udp|connected`, and then `HOST direct` or
