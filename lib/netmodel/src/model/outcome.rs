@@ -30,7 +30,7 @@ pub struct Outcome {
     pub local: Vec<(IpAddr, bool)>,
     /// Fields that are invalid or exceed a limit.
     pub problems: Vec<Problem>,
-    /// Services that have become [deferred](Model::defer).
+    /// Services that have become [deferred](crate::Model::defer).
     pub deferred: Vec<ObjectName>,
     /// The table entries of the Services that were computed, as a measure of the work.
     pub entries: u64,

@@ -28,7 +28,7 @@ pub struct ConnectionRow {
     pub kind: &'static str,
     /// The service's name; empty if it has none.
     pub service: String,
-    /// A [`CtState::name`], or `ended` if its backend was removed.
+    /// A [`skep_abi::CtState::name`], or `ended` if its backend was removed.
     pub state: &'static str,
     /// `allowed` or `denied`; empty if no policy has decided.
     pub verdict: &'static str,
