@@ -71,6 +71,8 @@ flags! {
         const INHERITS = 1 << 18;
         /// `INHERITED` may lack entries, so no connection is picked up.
         const JOINING = 1 << 19;
+        /// Pods' packets may bypass the tunnel's device (ADR 388).
+        const TUNNEL_BYPASS = 1 << 24;
     }
 }
 

@@ -19,6 +19,7 @@ mod reply;
 mod rewrite;
 mod sctp;
 mod service;
+mod vxlan;
 mod watch;
 mod window;
 
@@ -50,6 +51,10 @@ pub use service::{
     is_in_place, is_same, is_service_address, is_sticky, join_session, joins_session, keep,
     less_loaded, liveness, lookup, place, recall_affinity, select, session_liveness,
     store_affinity, usable,
+};
+pub use vxlan::{
+    Inner, OuterHeaders, SourcePort, TUNNEL_HOPS, Tunnel, ethertype, is_plain_outer,
+    may_encapsulate, tunnel_len,
 };
 pub use watch::{is_wanted, latency_bucket};
 pub use window::{believe, track_segment, track_usual};

@@ -79,7 +79,7 @@ pub struct IpHeader {
     /// [`skep_abi::FragmentKey::id`]; only set for fragments.
     pub id: u32,
     /// The first word of the header, which has the type of service or the flow information.
-    first_word: u32,
+    pub(crate) first_word: u32,
     /// Bytes from the transport header on, as the header claims. Meaningless with BIG TCP.
     pub payload_len: u16,
     /// Whether it is IPv4.

@@ -7,7 +7,7 @@ use skep_abi::{
     Be16, ConfigFlags, CtRow, Egress, Endpoint, EndpointFlags, FlowEvent, Interface, Ip, Metric,
     RemoteFlags, Tuple,
 };
-use skep_logic::{Flow, IpHeader, Query, Reply, ReuseCost, Search, Solicitation};
+use skep_logic::{Flow, IpHeader, OuterHeaders, Query, Reply, ReuseCost, Search, Solicitation};
 
 use crate::kernel::fib::Route;
 use crate::kernel::packet::AnyPacket;
@@ -113,6 +113,10 @@ pub struct Context {
     pub snat_addr: Ip,
     /// An address on the node that gets the packet unchanged, whatever its destination is.
     pub via: Ip,
+    /// The tunnel's headers that are being added.
+    pub outer_headers: OuterHeaders,
+    /// The header inside a tunnel packet, while `ip` is the outer one.
+    pub inner_ip: IpHeader,
     /// The event that is being reported.
     pub event: FlowEvent,
     /// The ARP request or neighbor solicitation that is being answered.

@@ -9,7 +9,7 @@
 //! 7. [`deliver`] to a local pod.
 //!
 //! A packet between two pods skips stages 3 to 5, unless a policy selects one of them or they have
-//! a tracked connection.
+//! a tracked connection. [`vxlan`] does the work of the tunnel's device for most packets.
 
 pub mod classify;
 pub mod deliver;
@@ -18,3 +18,4 @@ pub mod parse;
 pub mod route;
 pub mod track;
 pub mod translate;
+pub mod vxlan;

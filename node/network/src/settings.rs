@@ -31,6 +31,9 @@ pub struct NetworkSettings {
     #[arg(long, default_value_t = TUNNEL_PORT, value_name = "PORT",
         value_parser = clap::value_parser!(u16).range(1..))]
     pub tunnel_port: u16,
+    /// Send all tunnel packets through the VXLAN device, so that the host's firewall sees each one.
+    #[arg(long)]
+    pub no_tunnel_bypass: bool,
     /// Encryption of pods' traffic between nodes: none, wireguard, or wireguard-permissive, which
     /// also talks to nodes without it, to turn it on in a running cluster.
     #[arg(long, default_value_t = Encryption::None, value_name = "MODE")]

@@ -16,7 +16,7 @@ struct Need {
     in_ci: bool,
 }
 
-const NEEDS: [Need; 9] = [
+const NEEDS: [Need; 10] = [
     Need {
         what: "root",
         tests: "package(skep-e2e) | package(skep-netns) | package(skep-lab) | test(generated_objects_disturb_nobody) \
@@ -70,6 +70,12 @@ const NEEDS: [Need; 9] = [
         is_met: || {
             can_add_interface("type vxlan external && ip link set probe gso_max_size 180000")
         },
+        in_ci: false,
+    },
+    Need {
+        what: "a kernel with ESP",
+        tests: "package(skep-netns) & test(a_packet_that_ipsec_has_decrypted)",
+        is_met: has_esp,
         in_ci: false,
     },
     Need {
@@ -144,6 +150,14 @@ fn exist(files: &[&str]) -> bool {
 /// Tries to create the interface `probe`, which is removed with its network namespace.
 fn can_add_interface(arguments: &str) -> bool {
     let script = format!("ip link add probe {arguments}");
+    read(Command::new("unshare").args(["--net", "sh", "-c", &script])).is_ok()
+}
+
+/// Tries to add a security association, which is removed with its network namespace.
+fn has_esp() -> bool {
+    let key = "00".repeat(20);
+    let state = "src 192.0.2.1 dst 192.0.2.2 proto esp spi 1";
+    let script = format!("ip xfrm state add {state} aead 'rfc4106(gcm(aes))' 0x{key} 128");
     read(Command::new("unshare").args(["--net", "sh", "-c", &script])).is_ok()
 }
 

@@ -4,10 +4,13 @@
 use aya_ebpf::bindings::BPF_RB_NO_WAKEUP;
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
-use skep_abi::{Be16, Ip, PacketHeader, SNAP_LEN_MAX, Stage, SvcKey, TcProgram, Tuple};
+use skep_abi::{
+    Be16, ConfigFlags, Ip, PacketHeader, SNAP_LEN_MAX, Stage, SvcKey, TcProgram, Tuple,
+};
 use skep_global::global;
 use skep_logic::{Flow, IpHeader, Packet as _, Transport, copy};
 
+use crate::context::Context;
 use crate::kernel::now_ns;
 use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::skb::{Skb, bounded};
@@ -35,7 +38,7 @@ pub fn is_captured() -> bool {
 
 /// Copies a packet before the program runs. Returns whether [`end_capture`] must follow.
 #[global]
-pub fn begin_capture(skb: Skb, program: TcProgram) -> bool {
+pub fn begin_capture(skb: Skb, cx: &mut Context, program: TcProgram) -> bool {
     let (Some(capture), Some(snapshot)) = (CAPTURE.get_ptr_mut(0), SNAPSHOT.get_ptr_mut(0)) else {
         return false;
     };
@@ -45,6 +48,9 @@ pub fn begin_capture(skb: Skb, program: TcProgram) -> bool {
         capture.until_ns = 0;
         return false;
     }
+    // A capture shows packets without outer headers, and at the tunnel's device.
+    cx.flags.remove(ConfigFlags::TUNNEL_BYPASS);
+
     let header = &mut snapshot.header;
     header.time_ns = now_ns;
     header.ifindex = skb.ifindex();

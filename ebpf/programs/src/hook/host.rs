@@ -19,7 +19,7 @@ use crate::pipeline::enforce::firewall::{self, Counterpart, Role};
 use crate::pipeline::enforce::pods::{self, Path};
 use crate::pipeline::translate::masquerade::{self, SourceTrust};
 use crate::pipeline::translate::{self, service};
-use crate::pipeline::{classify, parse, route, track};
+use crate::pipeline::{classify, parse, route, track, vxlan};
 use crate::slow_path::answer::{ReplyPath, answer_neighbor};
 use crate::slow_path::fragment::hold_fragment;
 use crate::slow_path::split::{needs_split, split_packet};
@@ -53,7 +53,9 @@ fn host_ingress(ctx: TcContext) -> i32 {
             drop_if(is_tagged && !skb.is_vlan_tagged(), Metric::DropMalformed)?;
             return answer_neighbor(skb, cx);
         }
-        classify::from_interface(cx, skb.ifindex())?;
+        if !vxlan::decapsulate(skb, cx)? {
+            classify::from_interface(cx, skb.ifindex())?;
+        }
         // The frame is for a VLAN or macvlan interface above, whose own program gets it next.
         if skb.is_vlan_tagged() || (skb.is_for_other_host() && is_secondary(skb.ifindex())) {
             return Ok(());
@@ -74,6 +76,7 @@ fn overlay_ingress(ctx: TcContext) -> i32 {
     run(Skb::of(&ctx), OVERLAY_INGRESS.program, |skb, cx| {
         let is_ip = parse::headers(skb, cx)?;
         classify::from_tunnel(skb, cx, is_ip)?;
+        vxlan::note_received(skb, cx);
 
         let received = receive(skb, cx);
         conclude(skb, cx, OVERLAY_INGRESS, received)?;
@@ -215,6 +218,7 @@ fn host_egress(ctx: TcContext) -> i32 {
             };
         }
         if classify::has_tunnel_port(cx) {
+            vxlan::note_sent(skb, cx);
             return Ok(());
         }
 

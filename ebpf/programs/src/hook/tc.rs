@@ -26,7 +26,7 @@ pub struct Hook {
 #[inline(always)]
 pub fn run(skb: Skb, program: TcProgram, stages: impl FnOnce(Skb, &mut Context) -> Step) -> i32 {
     let with_context = |cx: &mut Context| {
-        let is_captured = is_captured() && begin_capture(skb, program);
+        let is_captured = is_captured() && begin_capture(skb, cx, program);
         let step = match stages(skb, cx) {
             Err(Stop::FOR_WAIT_DEVICE) => return_to_host(skb, cx.conn.entry.ifindex),
             step => step,

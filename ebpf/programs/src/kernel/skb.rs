@@ -2,11 +2,13 @@
 
 use aya_ebpf::bindings::{
     __sk_buff, BPF_F_INGRESS, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM,
+    bpf_xfrm_state,
 };
 use aya_ebpf::cty::c_void;
 use aya_ebpf::helpers::{
-    bpf_check_mtu, bpf_get_socket_cookie, bpf_redirect, bpf_redirect_peer, bpf_skb_change_tail,
-    bpf_skb_load_bytes, bpf_skb_store_bytes,
+    bpf_check_mtu, bpf_get_hash_recalc, bpf_get_socket_cookie, bpf_redirect, bpf_redirect_peer,
+    bpf_set_hash, bpf_skb_change_tail, bpf_skb_get_xfrm_state, bpf_skb_load_bytes,
+    bpf_skb_store_bytes,
 };
 use aya_ebpf::programs::TcContext;
 use skep_abi::{Be16, PROTO_TCP};
@@ -35,10 +37,25 @@ pub mod mark {
     pub const RELEASE: u32 = 0x736b_6600;
 }
 
+/// The `pkt_type` of a frame with the interface's own MAC address.
+const PACKET_HOST: u32 = 0;
 /// The `tc_index` of a packet that a pod has sent to the host.
 const FOR_HOST: u32 = 0x736b;
 /// The `tc_index` of a packet whose Service did not wake in time.
 const WAKE_TIMED_OUT: u32 = 0x736c;
+/// The bits of `tc_index` that have the number of a [`Sample`].
+pub const SAMPLE_NUMBER: u32 = 0x3fff;
+
+/// A packet that takes the tunnel's device, so that later ones may bypass it (ADR 388). The value
+/// is the high bits of its `tc_index`.
+#[repr(u32)]
+#[derive(Clone, Copy)]
+pub enum Sample {
+    /// Its number is the length of its segments, without outer headers.
+    Sent = 0x8000,
+    /// Its number counts the samples from its node.
+    Received = 0xc000,
+}
 
 /// The packet of a tc program.
 #[derive(Clone, Copy)]
@@ -61,6 +78,8 @@ impl Skb {
         ingress_ifindex,
         /// Bytes of a segment's payload; 0 for a single packet.
         gso_size,
+        /// The number of segments; 0 if it is unknown.
+        gso_segs,
         /// `PACKET_HOST` and the like.
         pkt_type,
         /// A number that, unlike the mark, has no effect on routing and netfilter.
@@ -109,10 +128,7 @@ impl Skb {
     /// Records whether a pod's packet is for the host, before the stack gets it.
     #[inline(always)]
     pub fn set_for_host(self, is_for_host: bool) {
-        // SAFETY: the context is valid for the whole program.
-        unsafe {
-            (&raw mut (*self.0).tc_index).write_volatile(if is_for_host { FOR_HOST } else { 0 })
-        };
+        self.set_tc_index(if is_for_host { FOR_HOST } else { 0 });
     }
 
     /// Whether a pod's packet leaves the node only because netfilter has changed its destination.
@@ -124,8 +140,64 @@ impl Skb {
     /// Records that the packet must not wait for its Service again.
     #[inline(always)]
     pub fn set_wait_expired(self) {
+        self.set_tc_index(WAKE_TIMED_OUT);
+    }
+
+    /// Makes the packet a sample, unless the number is too large.
+    #[inline(always)]
+    pub fn set_sample(self, sample: Sample, number: u32) {
+        if number <= SAMPLE_NUMBER {
+            self.set_tc_index(sample as u32 | number);
+        }
+    }
+
+    /// The packet's number if it is such a sample, which it then ceases to be.
+    #[inline(always)]
+    pub fn take_sample(self, sample: Sample) -> Option<u32> {
+        let index = self.tc_index();
+        (index & !SAMPLE_NUMBER == sample as u32).then(|| {
+            self.clear_sample();
+            index & SAMPLE_NUMBER
+        })
+    }
+
+    #[inline(always)]
+    pub fn clear_sample(self) {
+        self.set_tc_index(0);
+    }
+
+    #[inline(always)]
+    fn set_tc_index(self, index: u32) {
         // SAFETY: the context is valid for the whole program.
-        unsafe { (&raw mut (*self.0).tc_index).write_volatile(WAKE_TIMED_OUT) };
+        unsafe { (&raw mut (*self.0).tc_index).write_volatile(index) };
+    }
+
+    /// The hash by which the kernel chooses queues: that of the socket, the NIC or the headers.
+    #[inline(always)]
+    pub fn flow_hash(self) -> u32 {
+        // SAFETY: the context is valid for the whole program.
+        unsafe { bpf_get_hash_recalc(self.0) }
+    }
+
+    #[inline(always)]
+    pub fn set_flow_hash(self, hash: u32) {
+        // SAFETY: as above.
+        unsafe { bpf_set_hash(self.0, hash) };
+    }
+
+    /// Whether IPsec has decrypted the packet, which then arrives at its interface again.
+    #[inline(always)]
+    pub fn has_ipsec_state(self) -> bool {
+        let mut state = core::mem::MaybeUninit::<bpf_xfrm_state>::uninit();
+        let len = size_of_val(&state) as u32;
+        // SAFETY: the helper writes `len` bytes.
+        unsafe { bpf_skb_get_xfrm_state(self.0, 0, state.as_mut_ptr(), len, 0) == 0 }
+    }
+
+    /// Whether the frame has the interface's own MAC address.
+    #[inline(always)]
+    pub fn is_for_this_host(self) -> bool {
+        self.pkt_type() == PACKET_HOST
     }
 
     /// Whether the frame has another MAC address, such as that of a macvlan interface above.
@@ -138,7 +210,6 @@ impl Skb {
     /// Makes the kernel accept the frame, whichever MAC address it has arrived with.
     #[inline(always)]
     pub fn accept_any_mac(self) -> Result<(), Malformed> {
-        const PACKET_HOST: u32 = 0;
         self.ctx().change_type(PACKET_HOST).map_err(|_| Malformed)
     }
 

@@ -77,13 +77,19 @@ pub fn from_tunnel(skb: Skb, cx: &mut Context, is_ip: bool) -> Step {
         drop_if(!is_ip, Metric::DropTunnelSource)?;
         let vni = tunnel_peer(skb, &mut cx.tunnel_source);
         drop_if(vni != config().ok_or(Malformed)?.vni, Metric::DropTunnelId)?;
-        drop_if(!may_tunnel(cx), Metric::DropTunnelSource)?;
+        guard_tunnel_source(cx)?;
     }
 
     cx.return_ifindex = skb.ifindex();
     find_endpoint(&cx.ip.dst, &mut cx.dst);
     // MAC addresses have no meaning inside the tunnel.
     Ok(skb.accept_any_mac()?)
+}
+
+/// Drops a packet that the node `cx.tunnel_source` may not send through the tunnel.
+#[inline(always)]
+pub fn guard_tunnel_source(cx: &Context) -> Step {
+    drop_if(!may_tunnel(cx), Metric::DropTunnelSource)
 }
 
 #[global]

@@ -7,8 +7,9 @@ use skep_logic::set_hops;
 use crate::context::Context;
 use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::skb::{Skb, mark, redirect, redirect_peer};
-use crate::kernel::tunnel::encapsulate;
+use crate::kernel::tunnel::send_by_device;
 use crate::observe::failure::note_delivery;
+use crate::pipeline::vxlan;
 use crate::step::{Step, Stop};
 use crate::table::hop::Hop;
 
@@ -56,12 +57,18 @@ fn skip_host_egress(skb: Skb, cx: &Context) {
     }
 }
 
-/// Sends the packet through the tunnel to `cx.node`.
+/// Sends the packet through the tunnel to `cx.node`. With `is_final`, nothing reads or changes the
+/// packet afterwards, so it may get its outer headers at once.
 #[inline(always)]
-pub fn to_tunnel(skb: Skb, cx: &mut Context) -> Step {
+pub fn to_tunnel(skb: Skb, cx: &mut Context, is_final: bool) -> Step {
     hop(skb, cx)?;
+    // A pod may have set the field.
+    skb.clear_sample();
+    if is_final && vxlan::is_bypassed(cx) {
+        vxlan::encapsulate(skb, cx)?;
+    }
     skb.store(0, &[TUNNEL_MAC; 2], false)?;
-    encapsulate(skb, &cx.node)
+    send_by_device(skb, &cx.node)
 }
 
 /// Decrements the TTL (RFC 1812, 5.3.1).

@@ -26,7 +26,7 @@ pub fn route_packet(skb: Skb, cx: &mut Context) -> Step {
     let is_routed = if cx.remote.contains(RemoteFlags::TUNNEL)
         && (!cx.remote.contains(RemoteFlags::PODS) || leads_to(skb, cx, cx.overlay))
     {
-        tunnel(skb, cx)?;
+        tunnel(skb, cx, true)?;
         false
     } else if may_share_hop(cx) {
         send_by_cached_hop(skb, cx)?;
@@ -318,19 +318,20 @@ fn send_via(skb: Skb, cx: &mut Context) -> Step {
     if !cx.remote.contains(RemoteFlags::TUNNEL) {
         deliver::to_next_hop(skb, cx, true)
     } else {
-        tunnel(skb, cx)
+        // Direct server return still sets the TTL.
+        tunnel(skb, cx, false)
     }
 }
 
-/// Sends the packet through the tunnel, if it fits.
+/// Sends the packet through the tunnel, if it fits. See [`deliver::to_tunnel`].
 #[inline(always)]
-fn tunnel(skb: Skb, cx: &mut Context) -> Step {
+fn tunnel(skb: Skb, cx: &mut Context, is_final: bool) -> Step {
     if let mtu @ 1.. = exceeded_tunnel_mtu(skb, cx) {
         cx.route.exceed(mtu);
         return Ok(());
     }
     note_decision(skb, cx, Metric::PodToTunnel);
-    deliver::to_tunnel(skb, cx)
+    deliver::to_tunnel(skb, cx, is_final)
 }
 
 /// The tunnel's MTU if the packet goes through the tunnel and exceeds it; otherwise 0. A packet

@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::kernel::coarse_ns;
 use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::skb::{Skb, bounded, redirect, redirect_ingress, redirect_peer};
-use crate::kernel::tunnel::{encapsulate, tunnel_peer};
+use crate::kernel::tunnel::{send_by_device, tunnel_peer};
 use crate::maps::{ANNOUNCED, SealedMap as _};
 use crate::step::{Step, Stop};
 
@@ -104,7 +104,7 @@ pub fn send_back(skb: Skb, cx: &mut Context, path: ReplyPath) -> Step {
         ReplyPath::In => redirect_ingress(skb.ifindex()),
         // A packet that has waited or was queued has lost its outer headers.
         ReplyPath::Tunnel if tunnel_peer(skb, &mut cx.tunnel_source) != 0 => {
-            encapsulate(skb, &cx.tunnel_source)
+            send_by_device(skb, &cx.tunnel_source)
         }
         ReplyPath::Tunnel | ReplyPath::Out => redirect(skb.ifindex()),
     }

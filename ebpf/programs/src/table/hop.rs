@@ -1,15 +1,16 @@
 //! The hop cache: what the kernel has done with a packet a moment ago, so that the next ones need
-//! not ask it again (ADR 387).
+//! not ask it again (ADR 387). It has next hops, and the previous hops of tunnel packets (ADR 388).
 //!
 //! Each CPU has its own rows, so none needs a seal. A row is overwritten by the next key with its
 //! hash, and is never renewed by use. A miss costs only the time of the usual path.
 
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
-use skep_abi::{Ip, Metric};
+use skep_abi::{Be16, Ip, Metric};
 use skep_logic::copy;
 
 use crate::kernel::coarse_ns;
+use crate::kernel::skb::SAMPLE_NUMBER;
 use crate::maps::{ROUTE_LEASE, count};
 
 /// The time for which a row is used. Changed routes and neighbors take effect after it.
@@ -17,7 +18,14 @@ const LIFETIME_NS: u64 = 20_000_000;
 const ROW_BITS: u32 = 10;
 
 #[btf_map]
-static HOPS: PerCpuArray<Hop, { 1 << ROW_BITS }> = PerCpuArray::new();
+static HOPS: PerCpuArray<Rows, { 1 << ROW_BITS }> = PerCpuArray::new();
+
+/// A row of each of the two tables. They share a map, because a program may use only 64.
+#[repr(C)]
+struct Rows {
+    hop: Hop,
+    sender: Sender,
+}
 
 /// The packets that a row is for, among those with its address.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,6 +34,12 @@ pub struct Class(u64);
 impl Class {
     /// Packets of pods that are routed to the address.
     pub const ROUTED: Self = Self(1 << 32);
+
+    /// Tunnel packets to the node that has the address: those with one source port, or all.
+    #[inline(always)]
+    pub fn to_tunnel(src_port: Option<Be16>) -> Self {
+        Self(2 << 32 | u64::from(src_port.map_or(u32::MAX, Be16::to_ne)))
+    }
 }
 
 /// A row.
@@ -41,8 +55,56 @@ pub struct Hop {
     pub macs: [u32; 3],
     /// The outgoing interface.
     pub ifindex: u32,
-    /// Bytes of an IP packet that has fit the route. A longer one is a miss.
+    /// Bytes of an IP packet that has fit the route, without outer headers. A longer one is a miss.
     pub len_max: u16,
+    /// The identification of the next outer IPv4 header.
+    pub next_id: u16,
+}
+
+/// A node whose tunnel packets arrive at an interface.
+#[repr(C)]
+pub struct Sender {
+    addr: Ip,
+    ifindex: u32,
+    /// The number of its last packet that was left to the host stack.
+    sample: u32,
+    /// The time of the coarse clock until which its packets may bypass the stack.
+    until_ns: u64,
+}
+
+impl Sender {
+    /// The row that has the node, or that it would replace.
+    #[inline(always)]
+    pub fn row(addr: &Ip) -> Option<&'static mut Self> {
+        let rows = HOPS.get_ptr_mut(index(addr, 0))?;
+        // SAFETY: the row belongs to this CPU, and no caller holds two at once.
+        Some(unsafe { &mut (*rows).sender })
+    }
+
+    /// Whether the host has just accepted a tunnel packet of the node, and holds no later one.
+    #[inline(always)]
+    pub fn is_accepted(&self, addr: &Ip, ifindex: u32) -> bool {
+        self.addr == *addr && self.ifindex == ifindex && coarse_ns() < self.until_ns
+    }
+
+    /// Records a packet that is left to the stack, and returns its number. The next ones follow it
+    /// until it has passed, so that none overtakes it.
+    #[inline(always)]
+    pub fn await_sample(&mut self, addr: &Ip, ifindex: u32) -> u32 {
+        copy(&mut self.addr, addr);
+        self.ifindex = ifindex;
+        self.until_ns = 0;
+        self.sample = self.sample.wrapping_add(1) & SAMPLE_NUMBER;
+        self.sample
+    }
+
+    /// Records that a packet with this number has passed the stack.
+    #[inline(always)]
+    pub fn accept(&mut self, addr: &Ip, sample: u32) {
+        if self.sample == sample && self.addr == *addr {
+            self.until_ns = coarse_ns() + LIFETIME_NS;
+        }
+    }
 }
 
 /// Whether the daemon vouches that no rule or route depends on more than the destination.
@@ -81,11 +143,16 @@ fn lease() -> u64 {
 
 #[inline(always)]
 fn row(addr: &Ip, class: Class) -> Option<&'static mut Hop> {
+    let rows = HOPS.get_ptr_mut(index(addr, class.0))?;
+    // SAFETY: the row belongs to this CPU, and no caller holds two at once.
+    Some(unsafe { &mut (*rows).hop })
+}
+
+#[inline(always)]
+fn index(addr: &Ip, salt: u64) -> u32 {
     const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
     let [a, b, c, d] = addr.words();
     let folded = u64::from(a ^ b ^ c) << 32 | u64::from(d);
-    let hash = (folded ^ class.0.wrapping_mul(GOLDEN_RATIO)).wrapping_mul(GOLDEN_RATIO);
-    let row = HOPS.get_ptr_mut((hash >> (u64::BITS - ROW_BITS)) as u32)?;
-    // SAFETY: the row belongs to this CPU, and no caller holds two at once.
-    Some(unsafe { &mut *row })
+    let hash = (folded ^ salt.wrapping_mul(GOLDEN_RATIO)).wrapping_mul(GOLDEN_RATIO);
+    (hash >> (u64::BITS - ROW_BITS)) as u32
 }

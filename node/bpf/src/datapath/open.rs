@@ -165,6 +165,7 @@ fn write_config(
         | ConfigFlags::DETACHED.when(attach_points.is_detached.load(Relaxed))
         | (ConfigFlags::FOREIGN | ConfigFlags::INHERITS).when(options.foreign_pods)
         | ConfigFlags::ROUTED_CLUSTER_IPS.when(options.routed_cluster_ips)
+        | ConfigFlags::TUNNEL_BYPASS.when(options.tunnel_bypass)
         | ConfigFlags::METERED.when(options.traffic_accounting)
         | ConfigFlags::MASQUERADE.when(options.masquerade);
     let config = Config {

@@ -16,8 +16,13 @@ use crate::kernel::sys::{self, TCX_INGRESS};
 /// Every network namespace has the loopback interface, with this index.
 const LOOPBACK_IFINDEX: u32 = 1;
 
-/// The newest helper that the programs of each type call.
-const HELPERS: [(&str, ProgramType, BpfHelper); 3] = [
+/// The newest helper that the programs of each type call, and those that a kernel option adds.
+const HELPERS: [(&str, ProgramType, BpfHelper); 4] = [
+    (
+        "bpf_skb_get_xfrm_state in tc programs (CONFIG_XFRM)",
+        ProgramType::SchedClassifier,
+        BpfHelper::BPF_FUNC_skb_get_xfrm_state,
+    ),
     (
         "bpf_loop in tc programs",
         ProgramType::SchedClassifier,

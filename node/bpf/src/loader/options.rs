@@ -47,6 +47,8 @@ pub struct Options {
     pub routed_cluster_ips: bool,
     /// Whether the bytes of connections are counted.
     pub traffic_accounting: bool,
+    /// Whether pods' packets may bypass the tunnel's device.
+    pub tunnel_bypass: bool,
     /// XDP forwarding mode.
     pub xdp: Xdp,
     /// Node ports.
@@ -223,6 +225,7 @@ impl Options {
             starts_detached: false,
             routed_cluster_ips: false,
             traffic_accounting: true,
+            tunnel_bypass: true,
             xdp: Xdp::default(),
             node_ports: 30_000..=32_767,
             sizes: Sizes::default(),

@@ -59,6 +59,7 @@ mod sources;
 mod survival;
 mod takeover;
 mod traffic;
+mod tunnel;
 mod udp_moves;
 mod udp_peers;
 mod upstream;
