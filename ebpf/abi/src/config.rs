@@ -73,6 +73,9 @@ flags! {
         const JOINING = 1 << 19;
         /// Pods' packets may bypass the tunnel's device (ADR 388).
         const TUNNEL_BYPASS = 1 << 24;
+        /// The host may have multipath routes, and its kernel spreads IPv4 flows over them only if
+        /// a lookup has no source address (ADR 84).
+        const MULTIPATH_WITHOUT_SOURCE = 1 << 25;
     }
 }
 

@@ -40,6 +40,7 @@ use crate::error::Error;
 use crate::inspect::Inspector;
 use crate::kernel::clock::now_ns;
 use crate::kernel::pin::Pins;
+use crate::kernel::probe::has_multipath_bug;
 use crate::loader::options::Sizes;
 
 #[expect(
@@ -96,6 +97,10 @@ impl Datapath {
     /// # Errors
     /// The map cannot be written.
     pub fn set_uniform_routing(&self, lease: Option<Duration>) -> Result<(), Error> {
+        if has_multipath_bug() {
+            self.set_flag(ConfigFlags::MULTIPATH_WITHOUT_SOURCE, lease.is_none())?;
+        }
+
         let until_ns = match lease {
             Some(lease) => now_ns().saturating_add(lease.as_nanos().try_into().unwrap_or(u64::MAX)),
             None => 0,

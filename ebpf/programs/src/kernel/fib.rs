@@ -7,7 +7,7 @@ use aya_ebpf::bindings::{
 };
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use aya_ebpf::helpers::{self, bpf_redirect_neigh};
-use skep_abi::{Ip, Ip4, PROTO_ICMP, PROTO_ICMPV6, RouteKey, Tuple};
+use skep_abi::{ConfigFlags, Ip, Ip4, PROTO_ICMP, PROTO_ICMPV6, RouteKey, Tuple};
 use skep_global::global;
 use skep_logic::{Cause, IpHeader};
 
@@ -69,6 +69,9 @@ impl Route {
         let fib = &mut self.prepare_lookup(ifindex, &from.src, &to.dst, len).fib;
         fib.l4_protocol = ip.proto;
         fib.__bindgen_anon_2.flowinfo = ip.flow_info();
+        if fib.family == AF_INET && omits_source() {
+            fib.__bindgen_anon_3.ipv4_src = 0;
+        }
 
         // The tuple of an echo has its identifier as a port, which routes do not see.
         if !matches!(ip.proto, PROTO_ICMP | PROTO_ICMPV6) {
@@ -205,6 +208,14 @@ impl Route {
         }
         Err(Stop::REDIRECT)
     }
+}
+
+/// Whether the lookups of IPv4 flows have no source address, with which this kernel would give
+/// all of them the last next hop. Rules may select by the address, and matter more.
+#[inline(always)]
+fn omits_source() -> bool {
+    let relevant = ConfigFlags::MULTIPATH_WITHOUT_SOURCE | ConfigFlags::CUSTOM_ROUTING;
+    config().is_some_and(|config| config.flags & relevant == ConfigFlags::MULTIPATH_WITHOUT_SOURCE)
 }
 
 #[inline(always)]

@@ -157,6 +157,7 @@ fn write_config(
     let kept = ConfigFlags::CUSTOM_ROUTING
         | ConfigFlags::DEBUG
         | ConfigFlags::EGRESS
+        | ConfigFlags::MULTIPATH_WITHOUT_SOURCE
         | ConfigFlags::NODE_POLICY
         | (ConfigFlags::DRAINING | ConfigFlags::JOINING).when(options.starts_detached);
     let flags = (current.flags & kept)

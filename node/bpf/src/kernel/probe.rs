@@ -73,6 +73,15 @@ pub(crate) fn has_tcx() -> bool {
     sys::programs_at(LOOPBACK_IFINDEX, TCX_INGRESS).is_ok()
 }
 
+/// Whether `bpf_fib_lookup` takes the last next hop of an IPv4 multipath route for every source
+/// address that is not the host's own. Only a route could show that, so the version decides.
+pub(crate) fn has_multipath_bug() -> bool {
+    nix::sys::utsname::uname().is_ok_and(|uname| {
+        let release = uname.release().to_string_lossy();
+        release.starts_with("6.16.") || release.starts_with("6.17.")
+    })
+}
+
 /// Checks user, kernel and cgroup hierarchy.
 pub(crate) fn probe_host(cgroup: &Path) -> Result<(), Error> {
     if !nix::unistd::geteuid().is_root() {

@@ -206,7 +206,7 @@ fn a_cached_hop_takes_no_packet_that_exceeds_its_route() {
     learns(&large, 1_440, 1_400);
 }
 
-/// Linux 6.16 and 6.17 give all IPv4 flows the last gateway, and fail this.
+/// On Linux 6.16 and 6.17, this needs `MULTIPATH_WITHOUT_SOURCE`.
 #[test]
 fn flows_spread_over_a_multipath_route() {
     let cluster = Cluster::new(&Setup::default());
