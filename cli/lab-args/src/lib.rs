@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand, ValueEnum};
 
 pub use forward::{Balancer, Forward, ForwardLoad};
-pub use subject::{Family, Path, Subject};
+pub use subject::{Family, Path, Routing, Subject};
 
 /// The environment variable in which `skep` passes its own path to the lab.
 pub const SKEP_BINARY: &str = "SKEP_BIN";
@@ -132,6 +132,9 @@ pub struct Dispatch {
     /// IP families to measure, one after the other [default: both].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
     pub families: Vec<Family>,
+    /// How pods' packets reach the other node.
+    #[arg(long, value_enum, default_value_t = Routing::Native)]
+    pub routing: Routing,
     /// TCP connections that each implementation keeps open during the measurements.
     #[arg(long, default_value_t = 8_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=14_000))]
     pub flows: u32,

@@ -45,6 +45,15 @@ pub enum Path {
     Outside,
 }
 
+/// How pods' packets reach the other node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Routing {
+    /// By routes, without encapsulation.
+    Native,
+    /// Through VXLAN. Nodes without Skep's pod network have a device like Flannel's.
+    Vxlan,
+}
+
 /// An IP family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Family {
@@ -60,6 +69,16 @@ impl Family {
         match self {
             Family::Ipv4 => "IPv4",
             Family::Ipv6 => "IPv6",
+        }
+    }
+}
+
+impl Routing {
+    /// The name in results and on the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Routing::Native => "native",
+            Routing::Vxlan => "vxlan",
         }
     }
 }
@@ -107,6 +126,9 @@ mod tests {
         }
         for path in Path::value_variants() {
             assert_eq!(Path::from_str(path.name(), false), Ok(*path));
+        }
+        for routing in Routing::value_variants() {
+            assert_eq!(Routing::from_str(routing.name(), false), Ok(*routing));
         }
     }
 }

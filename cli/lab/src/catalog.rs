@@ -292,7 +292,7 @@ impl Catalog {
 impl Service {
     /// A TCP Service with an external address, and up to 250 endpoints on the other node.
     pub(crate) fn external(family: Family, endpoints: u32) -> Self {
-        let endpoint = |pod| SocketAddr::new(family.remote_pod(pod as u8), FIRST_PORT);
+        let endpoint = |pod| SocketAddr::new(family.pod(2, pod as u8), FIRST_PORT);
         Self {
             name: "external".to_owned(),
             protocol: Protocol::Tcp,

@@ -12,8 +12,9 @@ use skep_guard::{Cgroup, Netns, Process, stopping};
 use skep_topology::INTERFACE;
 use tempfile::TempDir;
 
-use crate::family::{Family, FamilyExt as _};
-use crate::feed::{Feed, NODE_NAME};
+use crate::family::Family;
+use crate::feed::Feed;
+use crate::hosts::{Hosts, Node};
 use crate::load::answers_within;
 use crate::rules::ensure_ipvs;
 use crate::tool::{Batch, signal_group, tie_to_lab};
@@ -62,23 +63,25 @@ impl Daemon {
         }
     }
 
-    /// Starts the daemon on a node. Sockets are translated in the given cgroup.
+    /// Starts the daemon on a node.
     pub(crate) fn start(
         self,
         programs: &Programs,
         feed: &Feed,
-        node: &Netns,
-        cgroup: &Cgroup,
+        hosts: &Hosts,
+        node: Node,
     ) -> Result<Running> {
+        let netns = hosts.node(node);
+        let cgroup = hosts.cgroup(node).context("no cgroup")?;
         let dir = tempfile::tempdir()?;
         let mut command = match self {
-            Daemon::Skep => skep(&programs.skep, node, cgroup, dir.path()),
+            Daemon::Skep => skep(&programs.skep, node, netns, cgroup, dir.path()),
             Daemon::KubeProxy(mode) => {
                 let program = programs
                     .kube_proxy
                     .as_deref()
                     .context("--kube-proxy is missing")?;
-                kube_proxy(program, node, mode)?
+                kube_proxy(program, node, netns, mode)?
             }
         };
         command.arg("--kubeconfig").arg(feed.kubeconfig()?);
@@ -184,14 +187,14 @@ impl Drop for Running {
     }
 }
 
-fn skep(program: &Path, node: &Netns, cgroup: &Cgroup, dir: &Path) -> Command {
+fn skep(program: &Path, node: Node, netns: &Netns, cgroup: &Cgroup, dir: &Path) -> Command {
     let mut command = Command::new(program);
     command.args([
         "node",
         "--only",
         "service-proxy",
         "--name",
-        NODE_NAME,
+        &node.name(),
         "--log",
         "warn",
         "--interface",
@@ -199,13 +202,13 @@ fn skep(program: &Path, node: &Netns, cgroup: &Cgroup, dir: &Path) -> Command {
     ]);
     command.args([
         "--node-ip",
-        &Family::Ipv4.node().to_string(),
+        &node.address(Family::Ipv4).to_string(),
         "--server",
         &Feed::url(),
     ]);
     command
         .arg("--netns")
-        .arg(node.path())
+        .arg(netns.path())
         .arg("--cgroup-root")
         .arg(cgroup.path());
     // There are no pods of a container runtime.
@@ -217,13 +220,13 @@ fn skep(program: &Path, node: &Netns, cgroup: &Cgroup, dir: &Path) -> Command {
     command
 }
 
-fn kube_proxy(program: &Path, node: &Netns, mode: &str) -> Result<Command> {
-    let mut command = node.command(&program.to_string_lossy())?;
+fn kube_proxy(program: &Path, node: Node, netns: &Netns, mode: &str) -> Result<Command> {
+    let mut command = netns.command(&program.to_string_lossy())?;
     command.args([
         "--master",
         &Feed::url(),
         "--hostname-override",
-        NODE_NAME,
+        &node.name(),
         "--proxy-mode",
         mode,
     ]);

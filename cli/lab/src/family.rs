@@ -14,10 +14,7 @@ pub(crate) trait FamilyExt: Copy {
     /// The server on the client's node, or on the other node.
     fn server(self, far: bool) -> IpAddr {
         let (node, pod) = if far { (2, 1) } else { (1, 2) };
-        self.pick(
-            [10, 42, node, pod].into(),
-            [0xfd00, 0x42, u16::from(node), 0, 0, 0, 0, pod.into()].into(),
-        )
+        self.pod(node, pod)
     }
 
     /// The client's node, as clients outside see it.
@@ -36,11 +33,11 @@ pub(crate) trait FamilyExt: Copy {
         )
     }
 
-    /// A pod of that node, by its number from 1.
-    fn remote_pod(self, pod: u8) -> IpAddr {
+    /// An address in a node's pod CIDR. The numbers of nodes and pods start at 1.
+    fn pod(self, node: u8, pod: u8) -> IpAddr {
         self.pick(
-            [10, 42, 2, pod].into(),
-            [0xfd00, 0x42, 2, 0, 0, 0, 0, pod.into()].into(),
+            [10, 42, node, pod].into(),
+            [0xfd00, 0x42, node.into(), 0, 0, 0, 0, pod.into()].into(),
         )
     }
 

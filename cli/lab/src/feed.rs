@@ -14,13 +14,12 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use crate::catalog::{Catalog, Service};
-use crate::family::{Family, FamilyExt as _};
+use crate::family::Family;
+use crate::hosts::Node;
 use crate::tool::tie_to_lab;
 
 /// Where nodes reach the server.
 const ADDRESS: &str = "192.0.2.1";
-/// The name of the Node object for the first node of all sites.
-pub(crate) const NODE_NAME: &str = "node1";
 const KUBECONFIG: &str = "admin.kubeconfig";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 const REQUESTS_AT_ONCE: usize = 64;
@@ -106,7 +105,9 @@ impl Feed {
             client,
         });
         self.runtime.block_on(async {
-            self.create(node()).await?;
+            for node in Node::ALL {
+                self.create(node_object(node)).await?;
+            }
             let services = catalog.services.iter().map(|service| self.serve(service));
             stream::iter(services)
                 .buffer_unordered(REQUESTS_AT_ONCE)
@@ -204,10 +205,12 @@ impl Feed {
     }
 }
 
-fn node() -> Value {
+/// All sites share these objects.
+fn node_object(node: Node) -> Value {
+    let pods = format!("10.42.{}.0/24", node.number());
     json!({
-        "apiVersion": "v1", "kind": "Node", "metadata": {"name": NODE_NAME},
-        "spec": {"podCIDR": "10.42.1.0/24", "podCIDRs": ["10.42.1.0/24"]},
-        "status": {"addresses": [{"type": "InternalIP", "address": Family::Ipv4.node()}]},
+        "apiVersion": "v1", "kind": "Node", "metadata": {"name": node.name()},
+        "spec": {"podCIDR": pods, "podCIDRs": [pods]},
+        "status": {"addresses": [{"type": "InternalIP", "address": node.address(Family::Ipv4)}]},
     })
 }

@@ -3,26 +3,46 @@
 
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use nix::net::if_::if_nametoindex;
 use skep_bpf::Xdp;
 use skep_guard::{Cgroup, Netns};
+use skep_lab_args::Routing;
+use skep_netmodel::RoutingMode;
 use skep_topology::{
-    Cluster, INTERFACE, OUTSIDE_V6, Offload, Plain, SNAT_ADDRESSES_DEFAULT, Setup, inside,
+    Cluster, INTERFACE, OUTSIDE, OUTSIDE_V6, Offload, Plain, SNAT_ADDRESSES_DEFAULT, Setup, inside,
     set_offload, write_sysctl, xdp_pass_all,
 };
 
 use crate::family::{Family, FamilyExt as _};
 use crate::load::Server;
 use crate::subject::{Path, Subject};
+use crate::tool::Batch;
 
 /// The switch's end of the first node's interface.
 pub(crate) const SWITCH_PORT: &str = "node1";
 
+/// The VXLAN device of nodes without Skep's pod network.
+pub(crate) const TUNNEL: &str = "flannel.1";
+/// An MTU of 1,500 bytes, less VXLAN over IPv4.
+const TUNNEL_MTU: u32 = 1_450;
+const TOOL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// One of the two nodes. The value is its index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Node {
+    /// The node of the clients in pods, which clients outside call too.
+    First,
+    /// The node of the remote servers.
+    Other,
+}
+
 /// The pod network implementation.
 enum Network {
-    Linux(Plain, Cgroup),
+    /// With a cgroup for the clients of each node.
+    Linux(Plain, [Cgroup; 2]),
     Skep(Cluster),
 }
 
@@ -34,31 +54,64 @@ pub(crate) struct Hosts {
     network: Network,
 }
 
+impl Node {
+    pub(crate) const ALL: [Node; 2] = [Node::First, Node::Other];
+
+    /// The number in its name and in its pod CIDRs.
+    pub(crate) fn number(self) -> u8 {
+        self as u8 + 1
+    }
+
+    pub(crate) fn name(self) -> String {
+        format!("node{}", self.number())
+    }
+
+    pub(crate) fn address(self, family: Family) -> IpAddr {
+        match self {
+            Node::First => family.node(),
+            Node::Other => family.other_node(),
+        }
+    }
+}
+
 impl Hosts {
-    /// Nodes with routes alone.
-    pub(crate) fn plain(endpoints: u16) -> Result<Self> {
+    /// Nodes with Linux's own pod network.
+    pub(crate) fn plain(endpoints: u16, routing: Routing) -> Result<Self> {
         let plain = Plain::new(2)?;
         as_on_a_wire(&plain.outside, &plain.nodes[1]);
         add_ipv6(&plain)?;
+        if routing == Routing::Vxlan {
+            add_vxlan(&plain)?;
+        }
         let server = |pod, far| Server::start(pod, &server_addresses(far), endpoints);
         let servers = [
             server(&plain.pods[0][1], false)?,
             server(&plain.pods[1][0], true)?,
         ];
-        let cgroup = Cgroup::create(&format!("{}-clients", plain.nodes[0].name()))?;
+        let cgroup = |node: &Netns| Cgroup::create(&format!("{}-clients", node.name()));
+        let cgroups = [cgroup(&plain.nodes[0])?, cgroup(&plain.nodes[1])?];
         Ok(Self {
             _servers: servers,
             _xdp_peer: None,
-            network: Network::Linux(plain, cgroup),
+            network: Network::Linux(plain, cgroups),
         })
     }
 
     /// Nodes with Skep's datapath and pod network.
-    pub(crate) fn skep(endpoints: u16, xdp: Xdp, sizes: skep_bpf::Sizes) -> Result<Self> {
+    pub(crate) fn skep(
+        endpoints: u16,
+        xdp: Xdp,
+        sizes: skep_bpf::Sizes,
+        routing: Routing,
+    ) -> Result<Self> {
         let cluster = Cluster::beside_others(&Setup {
             pods: 3,
             xdp,
             sizes,
+            routing: match routing {
+                Routing::Native => RoutingMode::Native,
+                Routing::Vxlan => RoutingMode::Vxlan,
+            },
             snat_addresses: SNAT_ADDRESSES_DEFAULT,
             ..Setup::default()
         })?;
@@ -99,11 +152,10 @@ impl Hosts {
         }
     }
 
-    /// The client's node, which has the rules.
-    pub(crate) fn node(&self) -> &Netns {
+    pub(crate) fn node(&self, node: Node) -> &Netns {
         match &self.network {
-            Network::Linux(plain, _) => &plain.nodes[0],
-            Network::Skep(cluster) => &cluster.nodes[0].netns,
+            Network::Linux(plain, _) => &plain.nodes[node as usize],
+            Network::Skep(cluster) => &cluster.nodes[node as usize].netns,
         }
     }
 
@@ -131,22 +183,32 @@ impl Hosts {
         (subject, path): (Subject, Path),
         f: impl FnOnce(&Netns) -> T,
     ) -> T {
-        match (&self.network, path) {
-            (Network::Linux(plain, _), Path::Outside) => f(&plain.outside),
-            (Network::Linux(plain, cgroup), _) => inside(cgroup, || f(&plain.pods[0][0])),
-            (Network::Skep(cluster), Path::Outside) => f(&cluster.outside),
+        match &self.network {
+            _ if path == Path::Outside => f(self.outside()),
             // A separate pod, because Skep remembers which pods need per-packet translation.
-            (Network::Skep(cluster), _) if subject == Subject::SkepPacket => {
-                f(&cluster.pod(0, 2).netns)
-            }
-            (Network::Skep(cluster), _) => cluster.nodes[0].inside(|| f(&cluster.pod(0, 0).netns)),
+            Network::Skep(cluster) if subject == Subject::SkepPacket => f(&cluster.pod(0, 2).netns),
+            _ => self.as_pod_of(Node::First, f),
         }
     }
 
-    /// The cgroup of clients, if Skep does not run the nodes.
-    pub(crate) fn cgroup(&self) -> Option<&Cgroup> {
+    /// Runs `f` for a client in a node's pod without a server, with the pod's namespace.
+    pub(crate) fn as_pod_of<T>(&self, node: Node, f: impl FnOnce(&Netns) -> T) -> T {
+        let (node, pod) = match node {
+            Node::First => (0, 0),
+            Node::Other => (1, 1),
+        };
         match &self.network {
-            Network::Linux(_, cgroup) => Some(cgroup),
+            Network::Linux(plain, cgroups) => inside(&cgroups[node], || f(&plain.pods[node][pod])),
+            Network::Skep(cluster) => {
+                cluster.nodes[node].inside(|| f(&cluster.pod(node, pod).netns))
+            }
+        }
+    }
+
+    /// The cgroup of a node's clients, if Skep does not run the nodes.
+    pub(crate) fn cgroup(&self, node: Node) -> Option<&Cgroup> {
+        match &self.network {
+            Network::Linux(_, cgroups) => Some(&cgroups[node as usize]),
             Network::Skep(_) => None,
         }
     }
@@ -220,6 +282,60 @@ pub(crate) fn add_ipv6(plain: &Plain) -> Result<()> {
         &plain.nodes[1],
         &format!("route add {OUTSIDE_V6} via {first}"),
     )
+}
+
+/// Moves the routes between the nodes to a VXLAN device, as Flannel sets it up: it has the first
+/// address of each pod CIDR, and permanent entries for the other node.
+fn add_vxlan(plain: &Plain) -> Result<()> {
+    let ip = |netns: &Netns, line: String| netns.ip(&line.split(' ').collect::<Vec<_>>());
+    let mac = |node: Node| format!("02:00:00:00:01:0{}", node.number());
+
+    for (node, other) in [(Node::First, Node::Other), (Node::Other, Node::First)] {
+        let netns = &plain.nodes[node as usize];
+        let own_mac = mac(node);
+        let other_mac = mac(other);
+        let remote = other.address(Family::Ipv4);
+        let kind = format!("vxlan id 1 dstport 8472 dev {INTERFACE} nolearning");
+        ip(
+            netns,
+            format!("link add {TUNNEL} address {own_mac} up type {kind}"),
+        )?;
+        let entry = format!("fdb add {other_mac} dev {TUNNEL} dst {remote}\n");
+        Batch::run_all(
+            &[Batch::new(&["bridge", "-batch", "-"], entry)],
+            netns,
+            TOOL_TIMEOUT,
+        )?;
+
+        for family in [Family::Ipv4, Family::Ipv6] {
+            let own = family.pod(node.number(), 0);
+            let gateway = family.pod(other.number(), 0);
+            let pods = format!("{gateway}/{}", family.pick(24, 64));
+            let via = format!("via {gateway} dev {TUNNEL} onlink");
+            ip(
+                netns,
+                format!(
+                    "address add {own} dev {TUNNEL}{}",
+                    family.pick("", " nodad")
+                ),
+            )?;
+            ip(
+                netns,
+                format!("neighbor add {gateway} lladdr {other_mac} dev {TUNNEL}"),
+            )?;
+            // IPv6 refuses a gateway that is routed through another device.
+            ip(netns, format!("route delete {pods}"))?;
+            if node == Node::Other {
+                let outside = family.pick(OUTSIDE, OUTSIDE_V6);
+                ip(netns, format!("route replace {outside} {via}"))?;
+            }
+            ip(netns, format!("route add {pods} {via}"))?;
+        }
+        for pod in &plain.pods[node as usize] {
+            ip(pod, format!("link set eth0 mtu {TUNNEL_MTU}"))?;
+        }
+    }
+    Ok(())
 }
 
 /// Packets reach the first node with whole checksums. Over a veth they would have partial ones,

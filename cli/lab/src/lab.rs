@@ -14,6 +14,7 @@ use crate::daemon::Programs;
 use crate::family::Family;
 use crate::feed::Feed;
 use crate::flows::Flows;
+use crate::hosts::Node;
 use crate::machine::ensure_memory;
 use crate::plan::{Plan, Series};
 use crate::ports::{CLOSING_TIME, HELD_MAX, join};
@@ -98,7 +99,7 @@ impl<'a> Lab<'a> {
             if let Err(error) = self.announce(&mut catalog, (subject, site), world) {
                 leave_out(world, subject, &error)?;
             }
-            self.sites[site].stop_daemon(&self.programs, self.plan.timeout)?;
+            self.sites[site].stop_daemons(&self.programs, self.plan.timeout)?;
         }
         Ok(())
     }
@@ -122,8 +123,10 @@ impl<'a> Lab<'a> {
             }
             eprintln!("  holding connections: {}", subject.name());
             let hosts = &mut self.sites[site];
-            let programmed = hosts.program(&catalog, None, self.plan.timeout);
-            match programmed.and_then(|_| hosts.route(holding)?.hold(HELD_MAX)) {
+            let programmed = hosts
+                .program(&catalog, None, self.plan.timeout)
+                .and_then(|_| hosts.program_other_node(&catalog, None, self.plan.timeout));
+            match programmed.and_then(|()| hosts.route(holding)?.hold(HELD_MAX)) {
                 Ok(held) => {
                     check_interrupted()?;
                     world.add(subject.name(), "held_connections", Unit::Count, held as f64);
@@ -174,12 +177,15 @@ impl<'a> Lab<'a> {
             .sizes
             .first()
             .map(|it| skep_bpf::Sizes::for_services(it.services, it.services * it.endpoints));
-        let site = Site::start(service, endpoints, sizes.unwrap_or_default())?;
+        let sizes = sizes.unwrap_or_default();
+        let site = Site::start(service, endpoints, sizes, self.plan.routing)?;
         if let Service::Daemon(_) = service {
             let feed = self.feed.take().map_or_else(Feed::new, Ok)?;
-            self.feed
-                .insert(feed)
-                .connect(site.node(), self.sites.len() as u8)?;
+            let feed = self.feed.insert(feed);
+            for node in Node::ALL {
+                let number = self.sites.len() * Node::ALL.len() + node as usize;
+                feed.connect(site.node(node), number as u8)?;
+            }
         }
         self.sites.push(site);
         Ok(self.sites.len() - 1)
@@ -282,11 +288,16 @@ impl<'a> Lab<'a> {
         } else {
             Protocol::Tcp
         };
-        let taking: Vec<Ready> = ready
+        let mut taking: Vec<Ready> = ready
             .iter()
             .copied()
             .filter(|(subject, _)| subject.takes(path, load))
             .collect();
+        // The first subject has a second turn, which shows whether this host can repeat a result.
+        let control_turn = taking.len();
+        let mut control = World::new(world.settings.clone());
+        taking.extend(taking.first().copied());
+
         for turn in Turns::new(taking.len(), rounds, seed) {
             check_interrupted()?;
             let (subject, site) = taking[turn.subject];
@@ -304,9 +315,17 @@ impl<'a> Lab<'a> {
                 self.sites[site].take_turn(client, load, target, &flows[&subject], changes)
             }) {
                 Ok(_) if turn.round.is_none() => {}
-                Ok(measurements) => measurements.iter().for_each(|(metric, unit, value)| {
-                    world.add_at(subject.name(), metric, *unit, &at, *value);
-                }),
+                Ok(measurements) => {
+                    let is_control = turn.subject == control_turn;
+                    let record = if is_control {
+                        &mut control
+                    } else {
+                        &mut *world
+                    };
+                    for (metric, unit, value) in measurements {
+                        record.add_at(subject.name(), metric, unit, &at, value);
+                    }
+                }
                 Err(error) => {
                     leave_out(
                         world,
@@ -317,6 +336,7 @@ impl<'a> Lab<'a> {
                 }
             }
         }
+        world.drop_unsteady(&control.rows);
         Ok(())
     }
 
@@ -404,7 +424,7 @@ impl<'a> Lab<'a> {
     }
 }
 
-/// Serves the catalog several times, unless that takes long.
+/// Serves the catalog several times on the first node, unless that takes long, and then on the other.
 fn program(
     site: &mut Site,
     subject: Subject,
@@ -430,7 +450,7 @@ fn program(
             break;
         }
     }
-    Ok(())
+    site.program_other_node(catalog, source, timeout)
 }
 
 /// Notes why a subject is missing, unless the reason is an interruption.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use skep_benchmark::{Plot, PlotKind, Results, settings};
-use skep_lab_args::Dispatch;
+use skep_lab_args::{Dispatch, Routing};
 
 use crate::catalog::{Position, Size};
 use crate::family::Family;
@@ -26,6 +26,7 @@ pub(crate) struct Plan {
     /// Timeout for a subject to program all Services.
     pub(crate) timeout: Duration,
     pub(crate) paths: Vec<Path>,
+    pub(crate) routing: Routing,
     /// Open connections of each subject.
     pub(crate) flows: u32,
     /// Endpoint changes per second.
@@ -85,6 +86,7 @@ impl Plan {
             churn: args.churn,
             subjects: given_or(&args.subjects, Subject::value_variants()),
             paths,
+            routing: args.routing,
             has_ports: args.ports || is_complete,
             positions: vec![Position::First, Position::Middle, Position::Last],
             loads,
@@ -143,7 +145,9 @@ impl Plan {
                 .iter()
                 .filter(|subject| subject.takes(series.path, series.load))
                 .count();
-            (series.load.turn() + TURN_OVERHEAD) * (taking * (series.rounds + 1)) as u32
+            // One more for the control.
+            let turns = (taking + 1) * (series.rounds + 1);
+            (series.load.turn() + TURN_OVERHEAD) * turns as u32
         };
         let programming = |subject: &Subject| {
             let for_a_rule = match subject.service() {
@@ -192,6 +196,7 @@ impl Plan {
                     .collect::<Vec<_>>()
                     .join(","),
             ),
+            ("routing", self.routing.name().to_owned()),
             ("sizes", sizes.join(",")),
             ("rounds", self.rounds.to_string()),
             ("flows", self.flows.to_string()),
@@ -211,8 +216,8 @@ impl Plan {
         }
         results.method = [
             "Each subject has two nodes with pods, and a client outside, as network namespaces on \
-             one switch. All get the same Services. Most are never used. The targets are first, \
-             in the middle and last.",
+             one switch. Both nodes get the same Services, and changes go to the client's. Most \
+             Services are never used. The targets are first, in the middle and last.",
             "The rules of netfilter are those that kube-proxy 1.36 writes. Their time to program \
              is that of iptables-restore, nft or ipvsadm. For Skep, it also includes the work of \
              its daemon.",
@@ -220,7 +225,10 @@ impl Plan {
              unused Services change during its turns. Skep applies each change at once. Netfilter \
              rules are written once a second, as kube-proxy does by default.",
             "The client runs on the first CPU and the servers on the last. CPU time is that of \
-             the whole machine. Daemons are stopped while it is not their turn.",
+             the whole machine. Daemons are stopped while it is not their turn. Their nodes \
+             masquerade pods' packets to other networks, as a CNI plugin does, so they have conntrack.",
+            "The first subject has two turns in each round. If they differ by a third, the \
+             measurement is dropped for all subjects.",
         ]
         .map(str::to_owned)
         .into();

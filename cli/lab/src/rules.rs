@@ -11,7 +11,7 @@ use anyhow::{Result, ensure};
 use skep_guard::Netns;
 
 use crate::catalog::Service;
-use crate::family::{Family, FamilyExt as _};
+use crate::family::{Family, FamilyExt as _, family_of};
 use crate::tool::Batch;
 pub(crate) use ipvs::ensure_ipvs;
 
@@ -36,6 +36,21 @@ pub(crate) fn synproxy(address: IpAddr) -> Vec<Batch> {
     ]
 }
 
+/// Masquerades pods' IPv4 packets to other networks, as most CNI plugins do. This turns conntrack on.
+pub(crate) fn masquerade_pods() -> Batch {
+    let pods = Family::Ipv4.cluster_cidr();
+    let table = format!(
+        "table ip cni {{
+  chain postrouting {{
+    type nat hook postrouting priority srcnat + 1;
+    ip saddr {pods} ip daddr != {pods} masquerade fully-random
+  }}
+}}
+"
+    );
+    Batch::new(&["nft", "-f", "-"], table)
+}
+
 impl Engine {
     /// Fails if the lab has no rules of a family for this engine.
     pub(crate) fn ensure_family(self, family: Family) -> Result<()> {
@@ -46,8 +61,9 @@ impl Engine {
         Ok(())
     }
 
-    /// Removes all rules of a family and writes those that every node has.
-    pub(crate) fn reset(self, node: &Netns, family: Family, timeout: Duration) -> Result<()> {
+    /// Removes all rules of the family of `node_ip`, and writes those that every node has.
+    pub(crate) fn reset(self, node: &Netns, node_ip: IpAddr, timeout: Duration) -> Result<()> {
+        let family = family_of(node_ip);
         let iptables = |program| {
             let flush = Batch::new(&[program], "*nat\nCOMMIT\n*filter\nCOMMIT\n".to_owned());
             vec![
@@ -62,7 +78,7 @@ impl Engine {
             Engine::IptablesNft => {
                 iptables(family.pick("iptables-nft-restore", "ip6tables-nft-restore"))
             }
-            Engine::Nftables => vec![Batch::new(&["nft", "-f", "-"], nftables::base(family))],
+            Engine::Nftables => vec![Batch::new(&["nft", "-f", "-"], nftables::base(node_ip))],
             Engine::Ipvs => {
                 ensure_ipvs()?;
                 ipvs::base()
@@ -74,10 +90,11 @@ impl Engine {
     /// The rules of all Services, of which those that are `changed` have no chains yet, or others.
     pub(crate) fn rules(
         self,
-        family: Family,
+        node_ip: IpAddr,
         services: &[Service],
         changed: impl Fn(&Service) -> bool,
     ) -> Vec<Batch> {
+        let family = family_of(node_ip);
         let iptables = |program| {
             vec![Batch::new(
                 &[program, "--noflush"],
@@ -95,7 +112,9 @@ impl Engine {
                 &["nft", "-f", "-"],
                 nftables::services(family, services, changed),
             )],
-            Engine::Ipvs => ipvs::services(services.iter().filter(|service| changed(service))),
+            Engine::Ipvs => {
+                ipvs::services(node_ip, services.iter().filter(|service| changed(service)))
+            }
         }
     }
 }

@@ -12,6 +12,7 @@ use skep_abi::{BACKENDS, Map as _, NAMES, SVC};
 use skep_benchmark::Unit;
 use skep_bpf::Datapath;
 use skep_guard::Netns;
+use skep_lab_args::Routing;
 use skep_netmodel::slice::Slice;
 use skep_netmodel::{Model, NodeIdentity};
 
@@ -23,11 +24,12 @@ use crate::daemon::{Daemon, Programs, Running, clean_up};
 use crate::family::{Family, FamilyExt as _, family_of};
 use crate::feed::Feed;
 use crate::flows::Flows;
-use crate::hosts::Hosts;
+use crate::hosts::{Hosts, Node};
 use crate::load::{Load, Measurement, answers, failures_during};
 use crate::machine::{busy, ensure_memory, kernel_memory};
 use crate::ports::{Route, add_clients};
 use crate::programs;
+use crate::rules::masquerade_pods;
 use crate::subject::{Path, Service, Subject};
 use crate::tool::Batch;
 
@@ -43,11 +45,13 @@ const SERVICE_MAPS: [&str; 3] = [SVC::SPEC.name, BACKENDS::SPEC.name, NAMES::SPE
 /// Timeout for small rule sets.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Hosts whose first node serves a catalog.
+/// Hosts that serve a catalog. Only the first node is timed, and gets changes.
 pub(crate) struct Site {
     pub(crate) service: Service,
-    // Fields are dropped in this order: the daemon before its hosts.
+    // Fields are dropped in this order: the daemons before their hosts.
     daemon: Option<Running>,
+    /// The other node's daemon, which stays paused.
+    other_daemon: Option<Running>,
     hosts: Hosts,
     /// The catalog in the model of Skep's daemon.
     model: Model,
@@ -79,13 +83,30 @@ impl Site {
     ///
     /// # Errors
     /// This machine lacks something. The error says what.
-    pub(crate) fn start(service: Service, endpoints: u16, sizes: skep_bpf::Sizes) -> Result<Self> {
+    pub(crate) fn start(
+        service: Service,
+        endpoints: u16,
+        sizes: skep_bpf::Sizes,
+        routing: Routing,
+    ) -> Result<Self> {
         let hosts = match service {
-            Service::Skep(xdp) => Hosts::skep(endpoints, xdp, sizes)?,
-            Service::None | Service::Rules(_) | Service::Daemon(_) => Hosts::plain(endpoints)?,
+            Service::Skep(xdp) => Hosts::skep(endpoints, xdp, sizes, routing)?,
+            Service::None | Service::Rules(_) | Service::Daemon(_) => {
+                Hosts::plain(endpoints, routing)?
+            }
         };
-        if let Service::Rules(engine) = service {
-            engine.reset(hosts.node(), Family::Ipv4, SHORT_TIMEOUT)?;
+        for node in Node::ALL {
+            let netns = hosts.node(node);
+            match service {
+                Service::Rules(engine) => {
+                    engine.reset(netns, node.address(Family::Ipv4), SHORT_TIMEOUT)?;
+                }
+                // Otherwise only kube-proxy would pay for conntrack, which a real node has anyway.
+                Service::Daemon(_) => {
+                    Batch::run_all(&[masquerade_pods()], netns, SHORT_TIMEOUT)?;
+                }
+                Service::None | Service::Skep(_) => {}
+            }
         }
         let model = Model::new(NodeIdentity::default());
         let churn = Churn::default();
@@ -96,28 +117,30 @@ impl Site {
             family: Family::Ipv4,
             churn,
             daemon: None,
+            other_daemon: None,
             slow: Vec::new(),
         })
     }
 
-    /// The first node, which serves the catalog.
-    pub(crate) fn node(&self) -> &Netns {
-        self.hosts.node()
+    pub(crate) fn node(&self, node: Node) -> &Netns {
+        self.hosts.node(node)
     }
 
-    /// Ends the daemon, and removes what it leaves.
-    pub(crate) fn stop_daemon(&mut self, programs: &Programs, timeout: Duration) -> Result<()> {
-        match (self.daemon.take(), self.service) {
-            (Some(running), Service::Daemon(Daemon::KubeProxy(_))) => {
-                drop(running);
-                clean_up(programs, self.hosts.node(), timeout)
+    /// Ends the daemons, and removes what they leave.
+    pub(crate) fn stop_daemons(&mut self, programs: &Programs, timeout: Duration) -> Result<()> {
+        let daemons = [self.daemon.take(), self.other_daemon.take()];
+        for (node, running) in Node::ALL.into_iter().zip(daemons) {
+            let Some(running) = running else { continue };
+            drop(running);
+            if let Service::Daemon(Daemon::KubeProxy(_)) = self.service {
+                clean_up(programs, self.hosts.node(node), timeout)?;
             }
-            _ => Ok(()),
         }
+        Ok(())
     }
 
-    /// Serves a catalog instead of the previous one, unless a smaller one has shown that this would
-    /// take too long.
+    /// Serves a catalog on the first node instead of the previous one, unless a smaller one has
+    /// shown that this would take too long. The other node is left without Services.
     pub(crate) fn program(
         &mut self,
         catalog: &Catalog,
@@ -147,6 +170,45 @@ impl Site {
         self.slow
             .extend((took > SLOW.min(timeout)).then_some((catalog.size, took)));
         programmed
+    }
+
+    /// Gives the other node the catalog of [`Site::program`]. In a cluster, a packet meets the rules
+    /// and the connection tracking of both nodes.
+    pub(crate) fn program_other_node(
+        &mut self,
+        catalog: &Catalog,
+        source: Option<&Source<'_>>,
+        timeout: Duration,
+    ) -> Result<()> {
+        let node = Node::Other;
+        if let Service::Rules(_) | Service::Daemon(Daemon::KubeProxy(_)) = self.service {
+            ensure_memory(catalog.size.rules(), "rules", RULE_BYTES)?;
+        }
+
+        match self.service {
+            Service::None => {}
+            Service::Rules(engine) => {
+                let rules = engine.rules(node.address(self.family), &catalog.services, |_| true);
+                Batch::run_all(&rules, self.hosts.node(node), timeout)?;
+            }
+            Service::Skep(_) => {
+                let cluster = self.hosts.cluster().context("no datapath")?;
+                let objects = catalog.services.iter().map(catalog::Service::typed);
+                let objects = objects.collect::<Result<Vec<_>, _>>()?;
+                let mut model = Model::new(NodeIdentity::default());
+                apply(
+                    &mut model,
+                    &cluster.nodes[node as usize].datapath(),
+                    &objects,
+                )?;
+            }
+            Service::Daemon(daemon) => {
+                let source = source.context("no API server")?;
+                let (running, _) = self.serve(daemon, node, catalog, source, timeout)?;
+                self.other_daemon = Some(running);
+            }
+        }
+        Ok(())
     }
 
     /// Adds a Service by the API. Returns the time until it answers.
@@ -261,16 +323,18 @@ impl Site {
             daemon,
             ..
         } = self;
-        let node = hosts.node();
+        let node = hosts.node(Node::First);
         let datapath = hosts.cluster().map(|cluster| cluster.nodes[0].datapath());
         let write = |services: &[catalog::Service], numbers: &[u32]| {
             let is_changed = |service: &catalog::Service| numbers.contains(&service.number());
             let mut changed = services.iter().filter(|service| is_changed(service));
             let written = match (*service, &datapath) {
-                (Service::Rules(engine), _) => {
-                    Batch::run_all(&engine.rules(*family, services, is_changed), node, timeout)
-                        .map(drop)
-                }
+                (Service::Rules(engine), _) => Batch::run_all(
+                    &engine.rules(family.node(), services, is_changed),
+                    node,
+                    timeout,
+                )
+                .map(drop),
                 (_, Some(datapath)) => {
                     changed.try_for_each(|one| apply(model, datapath, &[one.typed()?]).map(drop))
                 }
@@ -332,27 +396,34 @@ impl Site {
         source: &Source<'_>,
         timeout: Duration,
     ) -> Result<Programmed> {
-        self.stop_daemon(source.programs, timeout)?;
-        let cgroup = self.hosts.cgroup().context("no cgroup")?;
+        self.stop_daemons(source.programs, timeout)?;
+        let (running, took) = self.serve(daemon, Node::First, catalog, source, timeout)?;
+        Ok(Programmed {
+            took,
+            memory: self.daemon.insert(running).memory()?,
+            failed: 0,
+        })
+    }
+
+    /// Starts a node's daemon, and pauses it when the last target answers. Returns that time too.
+    fn serve(
+        &self,
+        daemon: Daemon,
+        node: Node,
+        catalog: &Catalog,
+        source: &Source<'_>,
+        timeout: Duration,
+    ) -> Result<(Running, Duration)> {
         let target = catalog.last_target().context("no target")?;
         let began = Instant::now();
-        let running = self.daemon.insert(daemon.start(
-            source.programs,
-            source.feed,
-            self.hosts.node(),
-            cgroup,
-        )?);
-        let answered = self.hosts.as_client(POD, |netns| {
+        let mut running = daemon.start(source.programs, source.feed, &self.hosts, node)?;
+        let answered = self.hosts.as_pod_of(node, |netns| {
             running
                 .wait(netns, target, timeout)
                 .map(|()| began.elapsed())
         });
         running.pause();
-        Ok(Programmed {
-            took: answered?,
-            memory: running.memory()?,
-            failed: 0,
-        })
+        Ok((running, answered.context(node.name())?))
     }
 
     /// Starts with empty tables and serves the targets, which have traffic from then on. The time
@@ -361,11 +432,16 @@ impl Site {
         let previous = std::mem::replace(&mut self.family, catalog.size.family);
         if let Service::Rules(engine) = self.service {
             for family in [previous, self.family] {
-                engine.reset(self.hosts.node(), family, timeout.max(SHORT_TIMEOUT))?;
+                for node in Node::ALL {
+                    let netns = self.hosts.node(node);
+                    engine.reset(netns, node.address(family), timeout.max(SHORT_TIMEOUT))?;
+                }
             }
         } else if let Some(cluster) = self.hosts.cluster() {
             self.model = Model::new(NodeIdentity::default());
-            cluster.nodes[0].datapath().sync_services([])?;
+            for node in &cluster.nodes {
+                node.datapath().sync_services([])?;
+            }
         }
         let before = kernel_memory(catalog.size.rules())?;
         let targets: Vec<_> = catalog
@@ -413,7 +489,7 @@ impl Site {
             ..
         } = self;
         let (rules, objects) = match service {
-            Service::Rules(engine) => (engine.rules(*family, services, changed), Vec::new()),
+            Service::Rules(engine) => (engine.rules(family.node(), services, changed), Vec::new()),
             _ => {
                 let objects = services
                     .iter()
@@ -424,7 +500,7 @@ impl Site {
         };
         let mut write = || match hosts.cluster() {
             Some(cluster) => apply(model, &cluster.nodes[0].datapath(), &objects),
-            None => Batch::run_all(&rules, hosts.node(), timeout),
+            None => Batch::run_all(&rules, hosts.node(Node::First), timeout),
         };
         let (took, failed) = match traffic {
             Some(catalog) => {
@@ -541,8 +617,13 @@ mod tests {
     use clap::ValueEnum as _;
 
     use super::*;
+    use crate::hosts::TUNNEL;
     use crate::rules::ensure_ipvs;
     use crate::subject::SubjectExt as _;
+
+    fn start(subject: Subject, endpoints: u16, routing: Routing) -> Site {
+        Site::start(subject.service(), endpoints, Default::default(), routing).unwrap()
+    }
 
     /// All subjects except daemons, which need other binaries.
     #[test]
@@ -553,12 +634,32 @@ mod tests {
             {
                 continue;
             }
-            let mut site = Site::start(subject.service(), 3, Default::default()).unwrap();
+            let mut site = start(*subject, 3, Routing::Native);
             for family in Family::value_variants()
                 .iter()
                 .filter(|family| subject.service().supports(**family))
             {
                 reach_all_targets(&mut site, *subject, *family);
+            }
+        }
+    }
+
+    #[test]
+    fn clients_reach_all_targets_through_vxlan() {
+        for subject in [Subject::Direct, Subject::Nftables, Subject::Skep] {
+            let mut site = start(subject, 3, Routing::Vxlan);
+            if site.hosts.cluster().is_none() {
+                // The other node then forwards only what the tunnel or a pod has delivered.
+                let rule = format!("iifname != {{ {TUNNEL}, veth1, veth2 }} drop");
+                let table = format!(
+                    "table inet test {{ chain forward {{ type filter hook forward priority 0; \
+                     {rule}; }}; }}\n"
+                );
+                let batch = Batch::new(&["nft", "-f", "-"], table);
+                Batch::run_all(&[batch], site.node(Node::Other), SHORT_TIMEOUT).unwrap();
+            }
+            for family in [Family::Ipv4, Family::Ipv6] {
+                reach_all_targets(&mut site, subject, family);
             }
         }
     }
@@ -579,6 +680,13 @@ mod tests {
             0,
             "{subject:?} {family:?}"
         );
+        site.program_other_node(&catalog, None, SHORT_TIMEOUT)
+            .unwrap();
+        let near = address(&catalog, subject, POD.1, Position::Last, Protocol::Tcp).unwrap();
+        site.hosts
+            .as_pod_of(Node::Other, |pod| answers(pod, near, false))
+            .unwrap();
+
         site.start_churn(&catalog, 10);
         let turn = |site: &mut Site, path, load| {
             let target = address(&catalog, subject, path, Position::Last, Protocol::Udp).unwrap();
@@ -637,7 +745,7 @@ mod tests {
     #[test]
     fn many_clients_hold_and_close_connections_through_a_node_port() {
         for subject in [Subject::Skep, Subject::Nftables] {
-            let mut site = Site::start(subject.service(), 1, Default::default()).unwrap();
+            let mut site = start(subject, 1, Routing::Native);
             for family in [Family::Ipv4, Family::Ipv6] {
                 let size = Size {
                     services: 1,
@@ -672,7 +780,7 @@ mod tests {
         );
         catalog.add_filler();
         catalog.services[0].protocol = Protocol::Udp;
-        let mut site = Site::start(Subject::Skep.service(), 1, Default::default()).unwrap();
+        let mut site = start(Subject::Skep, 1, Routing::Native);
         site.write(&catalog.services, |_| true, None, SHORT_TIMEOUT)
             .unwrap();
         let target = SocketAddr::new(catalog.services[0].cluster_ip, PORT);

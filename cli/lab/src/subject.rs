@@ -20,7 +20,11 @@ pub(crate) enum Service {
 impl Service {
     /// Whether the lab can set the implementation up for a family.
     pub(crate) fn supports(self, family: Family) -> bool {
-        family == Family::Ipv4 || !matches!(self, Service::Rules(Engine::Ipvs) | Service::Daemon(_))
+        match self {
+            Service::Rules(engine) => engine.ensure_family(family).is_ok(),
+            Service::Daemon(_) => family == Family::Ipv4,
+            Service::None | Service::Skep(_) => true,
+        }
     }
 }
 

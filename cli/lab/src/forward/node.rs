@@ -117,8 +117,8 @@ impl Hosts {
         add_ipv6(&plain)?;
 
         let node = &plain.nodes[0];
-        engine.reset(node, family, RULES_TIMEOUT)?;
-        let rules = engine.rules(family, std::slice::from_ref(service), |_| true);
+        engine.reset(node, family.node(), RULES_TIMEOUT)?;
+        let rules = engine.rules(family.node(), std::slice::from_ref(service), |_| true);
         Batch::run_all(&rules, node, RULES_TIMEOUT)?;
 
         // The limit is one for the whole machine, so the lab does not change it.

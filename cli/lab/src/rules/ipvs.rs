@@ -3,6 +3,7 @@
 //! loopback.
 
 use std::fmt::Write as _;
+use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
@@ -70,11 +71,13 @@ COMMIT
 }
 
 /// Adds Services, or replaces an endpoint of those that have a replaced one.
-pub(super) fn services<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<Batch> {
+pub(super) fn services<'a>(
+    node: IpAddr,
+    services: impl Iterator<Item = &'a Service>,
+) -> Vec<Batch> {
     let mut servers = String::new();
     let mut addresses = String::new();
     let mut sets = String::new();
-    let node = Family::Ipv4.node();
     for service in services {
         let protocol = service.protocol.lower();
         let ip = service.cluster_ip;

@@ -14,10 +14,10 @@ use crate::family::{Family, FamilyExt as _, family_of};
 const BATCH: usize = 1_000;
 
 /// The table, with the sets and chains that every node has. Replaces an earlier one.
-pub(super) fn base(family: Family) -> String {
+pub(super) fn base(node: IpAddr) -> String {
+    let family = family_of(node);
     let mark = MASQUERADE_MARK;
     let (ip, addr) = family.pick(("ip", "ipv4_addr"), ("ip6", "ipv6_addr"));
-    let node = family.node();
     let pods = family.cluster_cidr();
     let services = family.service_cidr();
     format!(
