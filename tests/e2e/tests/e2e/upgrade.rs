@@ -41,6 +41,9 @@ fn load((name, more): (&str, &str)) -> String {
 /// Waits until a client has sent this many requests, and returns their number. Fails if a request
 /// failed.
 fn wait_for(test: &TestCluster, name: &str, least: u64) -> Result<u64> {
+    // While an upgrade replaces the connection table, new flows are dropped. TCP repeats its SYN,
+    // but this client waits for its answer.
+    let may_fail = u64::from(name == "udp" && std::env::var_os("SKEP_FORMER").is_some());
     let mut sent = 0;
     wait_until(&format!("{least} requests over {name}"), WITHIN, || {
         let line = test
@@ -51,7 +54,8 @@ fn wait_for(test: &TestCluster, name: &str, least: u64) -> Result<u64> {
         let Ok(counts) = serde_json::from_str::<Value>(&line) else {
             return Ok(false);
         };
-        ensure!(counts["failed"] == 0, "{name}: {counts}");
+        let failed = counts["failed"].as_u64().unwrap_or(u64::MAX);
+        ensure!(failed <= may_fail, "{name}: {counts}");
         sent = counts["requests"].as_u64().unwrap_or(0);
         Ok(sent >= least)
     })?;
