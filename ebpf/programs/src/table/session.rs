@@ -3,7 +3,7 @@
 use aya_ebpf::bindings::BPF_NOEXIST;
 use skep_abi::{CtEntry, CtRef, Ip, Session, SessionKey, Tuple};
 use skep_global::global;
-use skep_logic::{Liveness, copy, join_session, liveness, session_liveness};
+use skep_logic::{Liveness, join_session, liveness, session_liveness};
 
 use crate::kernel::atomic_add;
 use crate::maps::{CONNTRACK, SESSIONS, config};
@@ -23,10 +23,10 @@ pub fn find_client_interface(client: &Ip, backend: &Ip) -> u32 {
     find(client, backend).map_or(0, |session| session.ifindex)
 }
 
-/// Copies the address that one of a session's connections has called. Returns `false` if that
-/// connection has ended, or was never accepted.
+/// Copies the tuple of the client's packets in one of a session's connections. Returns `false` if
+/// that connection has ended, or was never accepted.
 #[global]
-pub fn find_called_frontend(client: &Ip, backend: &Ip, index: u32, frontend: &mut Ip) -> bool {
+pub fn find_call(client: &Ip, backend: &Ip, index: u32, call: &mut Tuple) -> bool {
     let session = find(client, backend);
     let Some(&connection) = session.and_then(|it| it.connections.get(index as usize)) else {
         return false;
@@ -35,7 +35,7 @@ pub fn find_called_frontend(client: &Ip, backend: &Ip, index: u32, frontend: &mu
         return false;
     }
     let row = CONNTRACK.get(connection.row);
-    row.map(|row| copy(frontend, &row.original.dst)).is_some()
+    row.map(|row| call.set(&row.original)).is_some()
 }
 
 /// Adds a tracked connection to its session. `original` is the tuple of the client's packets.

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use serde_json::json;
 use skep_abi::Metric;
-use skep_netmodel::{Algorithm, BackendState, ObjectName, Protocol, ServiceSpec};
+use skep_netmodel::{
+    Algorithm, BackendState, Frontend, FrontendAddress, ObjectName, Protocol, Scope, ServiceSpec,
+};
 use skep_netns::{
     Cluster, OUTSIDE, OUTSIDE_V6, ask, call_at, datagrams_at, forget_flows, node_port,
 };
@@ -192,6 +194,32 @@ fn a_backend_sends_first_from_the_address_that_its_client_has_called() {
             bind(pod, 25_000).send_to(b"other", peer).unwrap();
             assert_ne!(sender(&client).ip(), address);
         }
+    }
+}
+
+#[test]
+fn of_two_addresses_a_socket_hears_from_the_one_that_it_has_called() {
+    let (cluster, _servers) = stage();
+    let addresses = [balancer(0), "203.0.113.11".parse().unwrap()];
+    let via = cluster.nodes[0].spec.addresses[0].to_string();
+    let route = ["route", "replace", &addresses[1].to_string(), "via", &via];
+    cluster.outside.ip(&route).unwrap();
+    serve(&cluster, &PODS[..1], |spec| {
+        share(spec, "tftp", PLAIN);
+        if !spec.name.v6 {
+            spec.frontends.push(Frontend {
+                address: FrontendAddress::Balancer(addresses[1]),
+                port: 80,
+                scope: Scope::External,
+            });
+        }
+    });
+
+    let requests = addresses.map(|address| request(&cluster, PODS[0], address));
+    let data = bind(&cluster.pod(0, 1).netns, 15_001);
+    for (address, (client, peer)) in addresses.into_iter().zip(requests) {
+        data.send_to(b"data", peer).unwrap();
+        assert_eq!(sender(&client), (address, 15_001).into());
     }
 }
 

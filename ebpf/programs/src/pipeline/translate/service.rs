@@ -34,7 +34,7 @@ use crate::table::address::{find_egress, is_host_local, is_pod_ip, remote_flags}
 use crate::table::conntrack::retire_connection;
 use crate::table::inherited::is_inherited;
 use crate::table::service::Services;
-use crate::table::session::{add_to_session, find_called_frontend, find_client_interface};
+use crate::table::session::{add_to_session, find_call, find_client_interface};
 
 /// Gives a local pod's packet for a Service a connection to a backend, or refuses it. With
 /// `picks_up`, a packet in the middle of a connection gets one too.
@@ -110,9 +110,11 @@ pub fn may_be_first_datagram(cx: &Context) -> bool {
 #[global]
 pub fn adopt_first_datagram(cx: &mut Context) {
     let ifindex = find_client_interface(&cx.ip.dst, &cx.ip.src);
-    // The client may be connected to the pod through several Services or addresses.
-    let mut connections = 0..Session::CONNECTIONS as u32;
-    if ifindex == 0 || !connections.any(|index| can_answer_at_frontend(cx, index)) {
+    // The client may be connected to the pod through several Services or addresses. The one that
+    // the receiving socket has called comes first.
+    let count = Session::CONNECTIONS as u32;
+    let is_found = |step| can_answer_at_frontend(cx, step % count, step < count);
+    if ifindex == 0 || !(0..2 * count).any(is_found) {
         return;
     }
 
@@ -136,10 +138,19 @@ pub fn adopt_first_datagram(cx: &mut Context) {
 /// Whether the receiver's answer would reach the pod at the address that one connection of their
 /// session has called. If so, `cx.reply_tuple` and `cx.query` are those of that answer.
 #[global]
-fn can_answer_at_frontend(cx: &mut Context, index: u32) -> bool {
+fn can_answer_at_frontend(cx: &mut Context, index: u32, needs_same_socket: bool) -> bool {
+    let call = &mut cx.reply_tuple;
+    if !find_call(&cx.ip.dst, &cx.ip.src, index, call) {
+        return false;
+    }
+    let is_same_socket = call.proto == PROTO_UDP && call.src_port == cx.flow.tuple.dst_port;
+    if needs_same_socket && !is_same_socket {
+        return false;
+    }
+
+    copy(&mut cx.snat_addr, &call.dst);
     copy_reversed(&mut cx.reply_tuple, &cx.flow.tuple);
-    find_called_frontend(&cx.ip.dst, &cx.ip.src, index, &mut cx.snat_addr)
-        && decide_first_datagram(&Services, &cx.snat_addr, &mut cx.reply_tuple, &mut cx.query)
+    decide_first_datagram(&Services, &cx.snat_addr, &mut cx.reply_tuple, &mut cx.query)
 }
 
 /// Whether the packet is a router's error about a connection with direct server return, whose
