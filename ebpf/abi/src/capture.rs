@@ -58,7 +58,7 @@ pub struct PacketHeader {
     pub ifindex: u32,
     /// The frame's length in bytes.
     pub len: u32,
-    /// The program's `tcx_action_base`.
+    /// The program's `tcx_action_base`, or its equivalent at XDP.
     pub verdict: i32,
     /// A [`TcProgram`].
     pub program: u8,
@@ -92,11 +92,12 @@ pub enum TcProgram {
     OverlayIngress,
     OverlayEgress,
     HostWait,
+    HostXdp,
 }
 
 impl TcProgram {
     /// The names, by number.
-    pub const NAMES: [&str; 7] = [
+    pub const NAMES: [&str; 8] = [
         "pod_egress",
         "pod_ingress",
         "host_ingress",
@@ -104,6 +105,7 @@ impl TcProgram {
         "overlay_ingress",
         "overlay_egress",
         "host_wait",
+        "host_xdp",
     ];
 }
 

@@ -104,7 +104,7 @@ pub enum Metric {
     Rejected = 76,
     /// An echo request to a service's address was answered.
     Echo = 77,
-    /// The XDP program forwarded a packet of a known flow.
+    /// The XDP program forwarded a packet.
     XdpForward = 78,
     /// A packet from outside went unchanged to the node of its backend (direct server return).
     DsrForward = 79,
@@ -126,6 +126,9 @@ pub enum Metric {
     MapReread = 87,
     /// The bytes of a connection were not counted, because `TRAFFIC` was full.
     TrafficNotKept = 88,
+    /// The XDP program left a packet between a client and a remote backend to tc, because of its
+    /// route, its next hop, its size or an incomplete checksum.
+    XdpFallback = 89,
     /// A drop by the kernel was not sent to flow watchers, because its pod has too many.
     KernelDropNotReported = 90,
     /// A packet went to the daemon, to wait for its Service to wake.
@@ -145,7 +148,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 55] = [
+    pub const ALL: [Self; 56] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -196,6 +199,7 @@ impl Metric {
         Self::CtEvicted,
         Self::MapReread,
         Self::TrafficNotKept,
+        Self::XdpFallback,
         Self::KernelDropNotReported,
         Self::Waiting,
         Self::TimeWaitEvicted,
@@ -247,6 +251,7 @@ impl Metric {
             Self::Rejected => "rejected",
             Self::Echo => "echo",
             Self::XdpForward => "xdp_forward",
+            Self::XdpFallback => "xdp_fallback",
             Self::DsrForward => "dsr_forward",
             Self::PolicyLookup => "policy_lookup",
             Self::FlowEventLost => "flow_event_lost",

@@ -145,10 +145,11 @@ pub fn has_partial_checksum<P: Packet + ?Sized>(packet: &P, ip: &IpHeader) -> bo
         .add_address(&ip.dst)
         .add(rest)
         .fold();
-    // Zero has two representations.
-    packet
-        .load(checksum_at(ip))
-        .is_none_or(|field| u16::from_ne_bytes(field) % u16::MAX == pseudo % u16::MAX)
+    packet.words(checksum_at(ip) - 2).is_none_or(|[word]| {
+        let field = (word >> 16) as u16;
+        // Zero has two representations, of which a sum has only the second.
+        field == pseudo || (field == 0 && pseudo == u16::MAX)
+    })
 }
 
 #[inline(always)]

@@ -13,6 +13,7 @@ use crate::kernel::fib::Route;
 use crate::kernel::packet::AnyPacket;
 use crate::maps::{config, count_bytes};
 use crate::table::address::clear_endpoint;
+use crate::table::burst::Bursts;
 use crate::table::conntrack::Connection;
 
 /// The row of the programs that packets run.
@@ -75,6 +76,8 @@ pub struct Context {
     // Space for values that do not fit on the stack. Each is valid from its lookup on.
     /// The last route lookup.
     pub route: Route,
+    /// The destination and the source MAC address with which XDP sends the frame.
+    pub macs: [u32; 3],
     /// The decision for a Service.
     pub query: Query,
     /// The lookup of a frontend that the packet is not translated for.
@@ -129,6 +132,8 @@ pub struct Context {
     // Kept between packets.
     /// The last row of `CONNTRACK` that this CPU has tried.
     pub cursor: u32,
+    /// The flows that XDP has just forwarded.
+    pub bursts: Bursts,
     /// Hashes of the datagrams that have recently updated the flow history.
     pub sampled: [u32; 256],
     /// Whether the ports of local pods answer SYNs, by their hash.

@@ -19,7 +19,9 @@ use core::sync::atomic::{
     Ordering::{Relaxed, SeqCst},
 };
 
-use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_ktime_get_coarse_ns, bpf_ktime_get_ns};
+use aya_ebpf::helpers::{
+    bpf_get_prandom_u32, bpf_jiffies64, bpf_ktime_get_coarse_ns, bpf_ktime_get_ns,
+};
 
 /// Nanoseconds of the monotonic clock.
 #[inline(always)]
@@ -33,6 +35,13 @@ pub fn now_ns() -> u64 {
 pub fn coarse_ns() -> u64 {
     // SAFETY: the helper takes nothing.
     unsafe { bpf_ktime_get_coarse_ns() }
+}
+
+/// The kernel's timer ticks, of 1 to 10 ms. Reading them needs no call.
+#[inline(always)]
+pub fn jiffies() -> u64 {
+    // SAFETY: the helper takes nothing.
+    unsafe { bpf_jiffies64() }
 }
 
 /// A pseudorandom number.

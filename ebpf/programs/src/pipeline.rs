@@ -10,10 +10,12 @@
 //!
 //! A packet between two pods skips stages 3 to 5, unless a policy selects one of them or they have
 //! a tracked connection. [`vxlan`] does the work of the tunnel's device for most packets.
+//! At XDP, [`hairpin`] stands for the last two stages.
 
 pub mod classify;
 pub mod deliver;
 pub mod enforce;
+pub mod hairpin;
 pub mod parse;
 pub mod route;
 pub mod track;

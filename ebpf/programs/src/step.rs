@@ -38,6 +38,12 @@ impl Stop {
         self.0.get() >= Self::EXPIRED.0.get()
     }
 
+    /// Whether it is a drop reason, and none of the constants.
+    #[inline(always)]
+    pub const fn is_drop(self) -> bool {
+        self.0.get() < Self::PASS.0.get()
+    }
+
     /// The number of the drop reason.
     #[inline(always)]
     pub const fn reason(self) -> u32 {
@@ -67,6 +73,12 @@ pub fn drop_if(condition: bool, reason: Metric) -> Step {
     } else {
         Ok(())
     }
+}
+
+/// Leaves the packet to whatever follows the hook, if a condition holds.
+#[inline(always)]
+pub const fn pass_if(condition: bool) -> Step {
+    if condition { Err(Stop::PASS) } else { Ok(()) }
 }
 
 /// A step as the result of a global function.

@@ -2,8 +2,10 @@
 
 pub mod address;
 pub mod backend;
+pub mod burst;
 pub mod conntrack;
 pub mod datagram;
+pub mod handover;
 pub mod hop;
 pub mod inherited;
 pub mod policy;

@@ -302,7 +302,7 @@ impl<'a> Explainer<'a> {
             Origin::Outside(ifindex, address) => {
                 let source = SocketAddr::new(address, self.free_port(address, target, proto)?);
                 let mut packet = frame::make([[0; 6]; 2], source, target, proto);
-                let outcome = self.run_from("host_ingress", ifindex, &mut packet, steps)?;
+                let outcome = self.run_from(trial::XDP_PROGRAM, ifindex, &mut packet, steps)?;
                 match self.service_entry(target, proto, Client::External) {
                     // The node's routes lead out of the cluster, where no host has the address.
                     Some((frontend, entry))

@@ -27,6 +27,9 @@ pub(crate) struct Args {
     /// Play only the histories in this file, in the form in which they are printed.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "histories"])]
     replay: Option<PathBuf>,
+    /// Let Skep's nodes balance in XDP, instead of at tc.
+    #[arg(long)]
+    xdp: bool,
 }
 
 pub(super) fn run(args: &Args) -> Result<()> {
@@ -52,6 +55,7 @@ pub(super) fn run(args: &Args) -> Result<()> {
         "--test-threads=1",
     ]);
     test.envs(skips_recorded.then_some(("SKEP_SKIP_RECORDED", "1")));
+    test.envs(args.xdp.then_some(("SKEP_COMPARE_XDP", "1")));
     test.env("SKEP_KUBE_PROXY", kube_proxy)
         .env("SKEP_PORTMAP", portmap);
     let numbers = [

@@ -8,12 +8,12 @@ use skep_abi::{
     Be16, ConfigFlags, Ip, PacketHeader, SNAP_LEN_MAX, Stage, SvcKey, TcProgram, Tuple,
 };
 use skep_global::global;
-use skep_logic::{Flow, IpHeader, Packet as _, Transport, copy};
+use skep_logic::{Flow, IpHeader, Transport, copy};
 
 use crate::context::Context;
 use crate::kernel::now_ns;
-use crate::kernel::packet::AnyPacket as _;
-use crate::kernel::skb::{Skb, bounded};
+use crate::kernel::packet::AnyPacket;
+use crate::kernel::skb::bounded;
 use crate::maps::{CAPTURE, CAPTURE_FILTER, PACKETS};
 use crate::pipeline::parse::parse_headers;
 
@@ -38,7 +38,7 @@ pub fn is_captured() -> bool {
 
 /// Copies a packet before the program runs. Returns whether [`end_capture`] must follow.
 #[global]
-pub fn begin_capture(skb: Skb, cx: &mut Context, program: TcProgram) -> bool {
+pub fn begin_capture(packet: impl AnyPacket, cx: &mut Context, program: TcProgram) -> bool {
     let (Some(capture), Some(snapshot)) = (CAPTURE.get_ptr_mut(0), SNAPSHOT.get_ptr_mut(0)) else {
         return false;
     };
@@ -53,17 +53,17 @@ pub fn begin_capture(skb: Skb, cx: &mut Context, program: TcProgram) -> bool {
 
     let header = &mut snapshot.header;
     header.time_ns = now_ns;
-    header.ifindex = skb.ifindex();
+    header.ifindex = packet.ifindex();
     header.program = program as u8;
     snapshot.snap_len = capture.snap_len;
-    read_tuple(skb, &mut snapshot.ip, &mut snapshot.flows[0]);
-    copy_frame(skb, snapshot)
+    read_tuple(packet, &mut snapshot.ip, &mut snapshot.flows[0]);
+    copy_frame(packet, snapshot)
 }
 
 /// Reports the copy if the packet matches before or after the program, and also the packet as it is
 /// now if the program has translated it.
 #[global]
-pub fn end_capture(skb: Skb, verdict: i32, counted: u64) {
+pub fn end_capture(packet: impl AnyPacket, verdict: i32, counted: u64) {
     let Some(snapshot) = SNAPSHOT.get_ptr_mut(0) else {
         return;
     };
@@ -72,12 +72,12 @@ pub fn end_capture(skb: Skb, verdict: i32, counted: u64) {
     snapshot.header.verdict = verdict;
     snapshot.header.counted = counted;
 
-    read_tuple(skb, &mut snapshot.ip, &mut snapshot.flows[1]);
-    report_matching(skb, snapshot);
+    read_tuple(packet, &mut snapshot.ip, &mut snapshot.flows[1]);
+    report_matching(packet, snapshot);
 }
 
 #[global]
-fn report_matching(skb: Skb, snapshot: &mut Snapshot) {
+fn report_matching(packet: impl AnyPacket, snapshot: &mut Snapshot) {
     let before = &snapshot.flows[0].tuple;
     let after = &snapshot.flows[1].tuple;
     let is_translated =
@@ -89,7 +89,7 @@ fn report_matching(skb: Skb, snapshot: &mut Snapshot) {
         }
     } else if matches_filter(before) || matches_filter(after) {
         report_snapshot(snapshot, Stage::Before);
-        if copy_frame(skb, snapshot) {
+        if copy_frame(packet, snapshot) {
             report_snapshot(snapshot, Stage::After);
         }
     }
@@ -97,8 +97,8 @@ fn report_matching(skb: Skb, snapshot: &mut Snapshot) {
 
 /// Reads a packet's own addresses, ports and protocol. Those that it lacks are zero.
 #[inline(always)]
-fn read_tuple(skb: Skb, ip: &mut IpHeader, flow: &mut Flow) {
-    if parse_headers(skb, ip, flow).is_err() || flow.transport != Transport::Ports {
+fn read_tuple(packet: impl AnyPacket, ip: &mut IpHeader, flow: &mut Flow) {
+    if parse_headers(packet, ip, flow).is_err() || flow.transport != Transport::Ports {
         flow.tuple = Tuple::default();
         copy(&mut flow.tuple.src, &ip.src);
         copy(&mut flow.tuple.dst, &ip.dst);
@@ -128,10 +128,10 @@ fn matches_filter(tuple: &Tuple) -> bool {
 }
 
 #[global]
-fn copy_frame(skb: Skb, snapshot: &mut Snapshot) -> bool {
-    snapshot.header.len = skb.len();
-    bounded::<SNAP_LEN_MAX>(skb.len().min(snapshot.snap_len))
-        .is_ok_and(|len| skb.read(0, &mut snapshot.frame[..len]))
+fn copy_frame(packet: impl AnyPacket, snapshot: &mut Snapshot) -> bool {
+    snapshot.header.len = packet.len();
+    bounded::<SNAP_LEN_MAX>(packet.len().min(snapshot.snap_len))
+        .is_ok_and(|len| packet.read(0, &mut snapshot.frame[..len]))
 }
 
 #[global]

@@ -104,7 +104,7 @@ fn receive(skb: Skb, cx: &mut Context) -> Step {
 
     if is_tracked {
         track::track_packet(cx);
-        if !is_direct {
+        if !is_direct && !track::is_handed_over(cx) {
             masquerade::release_port_to_host(skb, cx);
             firewall::check(skb, cx, Role::Frontend, Counterpart::OtherHost)?;
             service::balance_external(skb, cx)?;

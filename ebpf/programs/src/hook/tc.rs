@@ -86,8 +86,9 @@ fn answer(skb: Skb, cx: &mut Context, stop: u32, program: TcProgram, path: Reply
     send_back(skb, cx, path)
 }
 
+/// Counts and reports a drop, and returns its verdict.
 #[global]
-fn drop_packet(cx: &mut Context, reason: u32, len: u32) -> i32 {
+pub fn drop_packet(cx: &mut Context, reason: u32, len: u32) -> i32 {
     cx.count_by_number(reason, len);
     report_packet(cx, FlowVerdict::DROPPED, reason);
     TC_DROP

@@ -1,148 +1,119 @@
-//! XDP forwarding, in the driver, before the kernel allocates a socket buffer. It handles packets
-//! of known flows that leave through their ingress interface: from clients to remote backends, and
-//! the replies. All other packets pass unchanged to the tc programs, which create the flows. They
-//! also get one packet of each flow every few seconds, to refresh neighbors.
+//! The balancer in the driver, before the kernel allocates a socket buffer (ADR 382).
+//!
+//! It forwards TCP and UDP between clients and backends on other hosts, if the packet leaves
+//! through the interface that it came in by. All other packets pass unchanged to `host_ingress`.
+//! That must not count or decide anything again, so a packet passes either before any stage has
+//! had an effect, or with a handover.
+//!
+//! [`Stop::REDIRECT`] sends the frame back out. No stage sees a VLAN tag.
 
 use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS, XDP_TX};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
-use skep_abi::{ConfigFlags, CtEntryFlags, CtKind, CtStatusFlags, Metric, PROTO_TCP, XdpDevice};
-use skep_global::global;
-use skep_logic::{ETH_LEN, Part, TCP_FIN, TCP_RST, TCP_SYN, has_partial_checksum, set_hops};
+use skep_abi::{ConfigFlags, CtKind, TcProgram};
 
 use crate::context::{Context, PACKET_ROW};
+use crate::hook::capture::{begin_capture, end_capture, is_captured};
+use crate::hook::tc::drop_packet;
 use crate::kernel::frame::Frame;
 use crate::kernel::packet::AnyPacket as _;
-use crate::kernel::tunnel::tunnel_port;
-use crate::maps::{SealedMap as _, XDP_DEVICES, count_bytes};
+use crate::kernel::skb::{TC_DROP, TC_REDIRECT};
+use crate::pipeline::enforce::firewall::{self, Counterpart, Role};
 use crate::pipeline::translate::{self, service};
-use crate::pipeline::{classify, parse, track};
-use crate::table::conntrack::{find_connection, now, update_connection};
+use crate::pipeline::{classify, hairpin, parse, track};
+use crate::step::{Step, Stop, pass_if};
+use crate::table::address::find_xdp_interface;
+use crate::table::handover::hand_over;
 
-/// The first packet in each 2³ ticks is left to tc.
-const REFRESH_BITS: u32 = 3;
-
+/// Frames that arrive at an external interface, or at a device below it.
 #[xdp(frags)]
 fn host_xdp(ctx: XdpContext) -> u32 {
-    run_xdp(Frame::of(&ctx), |frame, cx| {
-        // Packets that change a connection's state are left to tc.
-        parse_plain(frame, cx)
-            && cx.flow.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0
-            && find_known(frame, cx)
-    })
-}
-
-/// Opens connections to Services with the stages that tc uses, and leaves all later packets to tc.
-/// Only tests load it: it has no host firewall, and answers nothing.
-#[xdp(frags)]
-fn test_xdp_open(ctx: XdpContext) -> u32 {
-    run_xdp(Frame::of(&ctx), |frame, cx| {
-        let is_candidate = parse_plain(frame, cx)
-            && cx.flow.opens
-            && classify::from_interface(cx, frame.ifindex()).is_ok()
-            && !cx.is_to_pod();
-        if !is_candidate {
-            return false;
+    run(Frame::of(&ctx), |frame, cx| {
+        parse::plain(frame, cx)?;
+        let is_in_burst = hairpin::continue_burst(frame, cx);
+        if !is_in_burst {
+            track::find_packet(cx);
         }
+        let is_known = !cx.conn.is(CtKind::NONE);
+        pass_if(is_known && !hairpin::is_eligible(cx))?;
 
-        if cx.flow.is_syn() {
-            parse::parse_options(frame, &cx.ip, &mut cx.flow);
-        }
-        track::track_packet(cx);
-        service::balance_external(frame, cx).is_ok() && turns_around(frame, cx)
-    })
-}
-
-/// Sends the frame out again if `is_ours` has found its connection.
-#[inline(always)]
-fn run_xdp(frame: Frame, is_ours: impl FnOnce(Frame, &mut Context) -> bool) -> u32 {
-    let forward = |cx: &mut Context| {
-        if is_ours(frame, cx) {
-            transmit(frame, cx)
+        if !is_known || service::needs_balancing(cx) {
+            balance(frame, cx)?;
         } else {
-            XDP_PASS
+            resume(frame, cx, is_in_burst)?;
         }
-    };
-    // SAFETY: these programs send no clone.
-    unsafe { Context::with(PACKET_ROW, forward) }.unwrap_or(XDP_PASS)
+        translate::for_hairpin(frame, cx)?;
+        hairpin::transmit(frame, cx)
+    })
 }
 
-/// Reads the headers of a whole TCP or UDP packet without IP options, which may take another hop.
-#[global]
-fn parse_plain(frame: Frame, cx: &mut Context) -> bool {
-    let ip = &mut cx.ip;
-    ip.read(&frame) == Ok(true)
-        && ip.part == Part::Whole
-        && ip.options_len() == 0
-        && ip.hops() > 1
-        && cx.flow.read(&frame, ip)
-}
-
-/// Whether the packet has a connection that needs none of the checks in tc.
+/// Finds the backend and the route of a packet that opens a connection, or may move its flow.
 #[inline(always)]
-fn find_known(frame: Frame, cx: &mut Context) -> bool {
-    cx.now = now();
-    let is_current = find_connection(&cx.flow.tuple, &mut cx.conn, cx.now)
-        && turns_around(frame, cx)
-        && !cx.conn.status.flags.contains(CtStatusFlags::ENDED)
-        && (cx.conn.status.seen ^ cx.now) >> REFRESH_BITS == 0;
-    if !is_current || cx.conn.is_reply() {
-        return is_current;
+fn balance(frame: Frame, cx: &mut Context) -> Step {
+    // tc picks up connections whose beginning it has not seen.
+    pass_if(!cx.flow.opens || classify::has_tunnel_port(cx))?;
+    pass_if(classify::from_interface(cx, cx.return_ifindex).is_err() || cx.is_to_pod())?;
+    // The firewall counts its verdicts, so it must not see a packet that tc has to answer.
+    pass_if(cx.is_on(ConfigFlags::NODE_POLICY) && !service::needs_no_answer(frame, cx))?;
+
+    track::update_packet(cx);
+    firewall::check(frame, cx, Role::Frontend, Counterpart::OtherHost)?;
+    service::balance_in_driver(frame, cx)?;
+
+    let can_send = hairpin::is_eligible(cx) && hairpin::find_next_hop(frame, cx);
+    if !can_send {
+        hand_over(&cx.conn, cx.now);
+    }
+    pass_if(!can_send)
+}
+
+/// Finds the route of a packet whose connection keeps its backend.
+#[inline(always)]
+fn resume(frame: Frame, cx: &mut Context, is_in_burst: bool) -> Step {
+    if !is_in_burst {
+        pass_if(classify::has_pod_source(cx) || !hairpin::find_next_hop(frame, cx))?;
     }
 
-    // A UDP flow moves when its backend is removed. A TCP connection cannot.
-    !cx.is_on(ConfigFlags::NODE_POLICY)
-        && (cx.ip.proto == PROTO_TCP || service::is_backend_listed(cx))
+    track::update_packet(cx);
+    firewall::check(frame, cx, Role::Frontend, Counterpart::OtherHost)
 }
 
-/// Whether the packet's connection is between two other hosts, with its client at this interface.
-#[global]
-fn turns_around(frame: Frame, cx: &Context) -> bool {
-    let device = XdpDevice {
-        ifindex: frame.ifindex(),
-        vlan: 0,
-    };
-    // tc drops packets for the tunnel's port.
-    cx.conn.is(CtKind::SERVICE)
-        && cx.conn.has(CtEntryFlags::SNAT)
-        && cx.conn.entry.ifindex == XDP_DEVICES.read_or_default(device)
-        && (cx.overlay == 0 || cx.conn.entry.to.dst_port != tunnel_port())
-}
-
-#[global]
-fn transmit(mut frame: Frame, cx: &mut Context) -> u32 {
-    let len = frame.len();
-    let ip_len = len.wrapping_sub(ETH_LEN as u32).min(u16::MAX.into()) as u16;
-    let to = &cx.conn.entry.to;
-    let ifindex = cx.conn.entry.ifindex;
-    cx.route
-        .prepare_flow_lookup(ifindex, &cx.ip, &cx.flow.tuple, to, ip_len);
-    if has_partial_checksum(&frame, &cx.ip)
-        || !cx.route.find_with_neighbor(frame, &to.dst, 0)
-        || cx.route.fib.ifindex != ifindex
-    {
+/// Runs stages on a frame of an external interface, without its VLAN tag.
+#[inline(always)]
+fn run(frame: Frame, stages: impl FnOnce(Frame, &mut Context) -> Step) -> u32 {
+    let tag = frame.vlan_tag();
+    let ifindex = find_xdp_interface(frame.device(), tag.id());
+    if ifindex == 0 || (tag.id() != 0 && frame.pop_vlan().is_err()) {
         return XDP_PASS;
     }
+    Frame::set_ifindex(ifindex);
 
-    update_connection(&mut cx.conn, &cx.flow, cx.now);
-    let direction = if cx.conn.is_reply() {
-        Metric::NodePortReverse
-    } else {
-        Metric::NodePortForward
+    let with_context = |cx: &mut Context| {
+        cx.return_ifindex = ifindex;
+        let is_captured = is_captured() && begin_capture(frame, cx, TcProgram::HostXdp);
+        let (action, verdict) = match stages(frame, cx) {
+            Err(Stop::REDIRECT) => (XDP_TX, TC_REDIRECT),
+            Err(Stop::CONSUMED) => (XDP_DROP, TC_DROP),
+            Err(stop) if stop.is_drop() => (XDP_DROP, drop_packet(cx, stop.reason(), frame.len())),
+            // `host_ingress` captures the packet.
+            _ => return XDP_PASS,
+        };
+        if is_captured {
+            end_capture(frame, verdict, cx.counted);
+        }
+        action
     };
-    count_bytes(direction as u32, len);
+    // SAFETY: no stage sends a clone.
+    let action = unsafe { Context::with(PACKET_ROW, with_context) }.unwrap_or(XDP_PASS);
 
-    let hops = cx.ip.hops() - 1;
-    let is_written = translate::rewrite_common(frame, cx).is_ok()
-        && set_hops(&mut frame, &mut cx.ip, hops).is_ok()
-        && frame
-            .store(0, &[cx.route.fib.dmac, cx.route.fib.smac])
-            .is_ok();
-    if is_written {
-        count_bytes(Metric::XdpForward as u32, len);
-        XDP_TX
+    // Like a VLAN interface, the program does not send with the priority that a client has chosen.
+    let tag = if action == XDP_TX {
+        tag.without_priority()
     } else {
-        count_bytes(Metric::DropMalformed as u32, len);
-        XDP_DROP
+        tag
+    };
+    if tag.id() != 0 && frame.push_vlan(tag).is_err() {
+        return XDP_DROP;
     }
+    action
 }

@@ -2,7 +2,6 @@
 //! of refusal or drop. A repetition costs one lookup, or two for a UDP or SCTP request. The map is
 //! read only on demand (ADR 322).
 
-use aya_ebpf::helpers::bpf_jiffies64;
 use skep_abi::{
     FlowEvent, FlowVerdict, Ip, Metric, PROTO_SCTP, PROTO_TCP, PROTO_UDP, RECENT_GAP_ROW,
     RECENT_PER_MINUTE_MAX, Recent, RecentKey, RemoteFlags, Tuple,
@@ -11,7 +10,7 @@ use skep_global::global;
 use skep_logic::{TCP_ACK, TCP_SYN, Transport};
 
 use crate::context::Context;
-use crate::kernel::coarse_ns;
+use crate::kernel::{coarse_ns, jiffies};
 use crate::maps::{RECENT, RECENT_RATES, count};
 use crate::observe::listener::note_accepted;
 use crate::table::address::remote_flags;
@@ -42,8 +41,7 @@ fn is_sample(cx: &mut Context) -> bool {
     let words = u64::from(tuple.src.words()[3] ^ tuple.dst.words()[3].rotate_left(16)) << 32
         | u64::from(tuple.ports());
     let hash = words.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-    // SAFETY: the helper takes nothing.
-    let stamp = (hash ^ unsafe { bpf_jiffies64() } >> 5) as u32;
+    let stamp = (hash ^ jiffies() >> 5) as u32;
     core::mem::replace(&mut cx.sampled[(hash >> 24) as usize], stamp) != stamp
 }
 

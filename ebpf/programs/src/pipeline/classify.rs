@@ -37,22 +37,34 @@ pub fn from_pod(skb: Skb, cx: &mut Context) -> Step {
     Ok(())
 }
 
-/// A packet on an external interface must not have an address of the node's pod CIDRs or, in
-/// tunnel mode, of any. With encryption, nodes too reach pods only through the tunnel.
+/// A packet on an external interface must not have a pod's address. With encryption, nodes too
+/// reach pods only through the tunnel.
 #[inline(always)]
 pub fn from_interface(cx: &mut Context, ifindex: u32) -> Step {
     cx.return_ifindex = ifindex;
     find_endpoint(&cx.ip.dst, &mut cx.dst);
 
+    let nodes = RemoteFlags::NODE.when(cx.is_on(ConfigFlags::ENCRYPTED) && cx.is_to_pod());
+    drop_if(is_spoofed(cx, nodes), Metric::DropPodSource)
+}
+
+/// Whether a packet at `cx.return_ifindex` has an address of the node's pod CIDRs or, in tunnel
+/// mode, of any.
+#[inline(always)]
+pub fn has_pod_source(cx: &mut Context) -> bool {
+    is_spoofed(cx, RemoteFlags::empty())
+}
+
+/// In tunnel mode, sources with one of the flags in `others` count too.
+#[inline(always)]
+fn is_spoofed(cx: &mut Context, others: RemoteFlags) -> bool {
     // With native routing, the pods of other nodes arrive here with their own addresses.
-    let is_spoofed = if cx.overlay == 0 || cx.is_on(ConfigFlags::MIXED_ROUTING) {
-        has_local_pod_source(cx)
-    } else {
-        let nodes = RemoteFlags::NODE.when(cx.is_on(ConfigFlags::ENCRYPTED) && cx.is_to_pod());
-        // `skep net explain` cannot make outer headers, so it runs this for the tunnel too.
-        ifindex != cx.overlay && remote_flags(&cx.ip.src).intersects(RemoteFlags::PODS | nodes)
-    };
-    drop_if(is_spoofed, Metric::DropPodSource)
+    if cx.overlay == 0 || cx.is_on(ConfigFlags::MIXED_ROUTING) {
+        return has_local_pod_source(cx);
+    }
+    // `skep net explain` cannot make outer headers, so it runs this for the tunnel too.
+    cx.return_ifindex != cx.overlay
+        && remote_flags(&cx.ip.src).intersects(RemoteFlags::PODS | others)
 }
 
 /// A node learns its CIDRs from the API, so pods may be attached before.

@@ -24,7 +24,9 @@ use crate::table::conntrack::{
     note_segment, now, reserve, update_connection,
 };
 use crate::table::datagram::trace_datagram;
+use crate::table::handover::take_over;
 use crate::table::policy::peer;
+use crate::table::traffic::prefetch_bytes;
 
 pub use self::port::is_used_by_host;
 
@@ -63,26 +65,51 @@ pub fn is_needed(cx: &Context) -> bool {
 /// Finds the packet's connection and updates it.
 #[global]
 pub fn track_packet(cx: &mut Context) {
+    find_packet(cx);
+    // An ICMP error is translated by its connection, but must not keep that alive.
+    if cx.flow.transport != Transport::Error {
+        update_packet(cx);
+    }
+}
+
+/// Finds the packet's connection. Doing so again has no further effect.
+#[inline(always)]
+pub fn find_packet(cx: &mut Context) {
     cx.now = now();
     cx.conn.clear();
     let flow = &cx.flow;
     let has_tuple = !matches!(flow.transport, Transport::Fragment | Transport::Truncated);
-    if !has_tuple || !find_connection(&flow.tuple, &mut cx.conn, cx.now) {
-        return;
-    }
-    // An ICMP error is translated by its connection, but must not keep that alive.
-    if flow.transport == Transport::Error {
-        return;
+    let is_found = has_tuple && find_connection(&flow.tuple, &mut cx.conn, cx.now);
+    if cx.conn.has(CtEntryFlags::METERED) {
+        prefetch_bytes(&cx.conn.entry);
     }
     // The client reuses its port, and may get another backend or verdict.
-    if flow.is_syn() && is_reopenable(cx.conn.status) {
-        return cx.conn.release();
+    if is_found && flow.is_syn() && is_reopenable(cx.conn.status) {
+        cx.conn.release();
     }
+}
 
-    update_connection(&mut cx.conn, flow, cx.now);
-    if flow.tcp_flags & TCP_SYN != 0 {
+/// Updates the connection that [`find_packet`] has found, if any.
+#[inline(always)]
+pub fn update_packet(cx: &mut Context) {
+    if cx.conn.is(CtKind::NONE) {
+        return;
+    }
+    update_connection(&mut cx.conn, &cx.flow, cx.now);
+    if cx.flow.tcp_flags & TCP_SYN != 0 {
         note_handshake(cx);
     }
+}
+
+/// Whether XDP has already applied the node's policies to the packet, and chosen its backend.
+#[inline(always)]
+pub fn is_handed_over(cx: &Context) -> bool {
+    cx.flow.opens && !cx.conn.is(CtKind::NONE) && !cx.conn.is_reply() && take_handover(cx)
+}
+
+#[global]
+fn take_handover(cx: &Context) -> bool {
+    take_over(&cx.conn, cx.now)
 }
 
 /// Leaves a trace of a pod's datagram that has no connection.

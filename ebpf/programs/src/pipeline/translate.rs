@@ -22,7 +22,8 @@ use crate::table::address::{clear_endpoint, is_secondary};
 use crate::table::backend::note_use;
 use crate::table::conntrack::may_be_tracked;
 
-pub use self::rewrite::{restore, rewrite_common, rewrite_packet};
+use self::rewrite::rewrite_common;
+pub use self::rewrite::{restore, rewrite_packet};
 
 /// Rewrites a packet to a backend, which counts as `metric`, and a reply to a masqueraded pod.
 #[inline(always)]
@@ -57,6 +58,20 @@ pub fn after_policy(skb: Skb, cx: &mut Context) -> Step {
     }
 }
 
+/// Rewrites a TCP or UDP packet between a client and a backend, both on other hosts.
+#[inline(always)]
+pub fn for_hairpin(packet: impl AnyPacket, cx: &mut Context) -> Step {
+    if cx.conn.is(CtKind::DSR) {
+        return Ok(());
+    }
+    if cx.conn.is_reply() {
+        note_reverse(packet, cx);
+    } else {
+        cx.count(packet, Metric::NodePortForward);
+    }
+    rewrite_common(packet, cx)
+}
+
 /// Gives a new flow another source port if a translated connection would get its replies.
 #[inline(always)]
 pub fn avoid_collision(packet: impl AnyPacket, cx: &mut Context, ports: PortPolicy) -> Step {
@@ -77,24 +92,30 @@ fn reverse(skb: Skb, cx: &mut Context) -> Step {
         classify::destination(cx, Destination::Translated);
     }
 
-    note_reply(skb, cx);
+    note_reverse(skb, cx);
+    rewrite_packet(skb, cx)?;
+
+    // The client is a socket of the host that had to wait.
+    let source = &cx.conn.entry.to.src;
+    if cx.conn.has(CtEntryFlags::SLEEPS) && *source == source.wait_address() {
+        return Err(Stop::FOR_WAIT_DEVICE);
+    }
+    Ok(())
+}
+
+/// Counts and reports a reply, before it is rewritten.
+#[inline(always)]
+fn note_reverse(packet: impl AnyPacket, cx: &mut Context) {
+    note_reply(packet, cx);
     let metric = if cx.conn.is(CtKind::SERVICE) {
         Metric::NodePortReverse
     } else {
         Metric::MasqueradeReverse
     };
-    cx.count(skb, metric);
-    rewrite_packet(skb, cx)?;
-
+    cx.count(packet, metric);
     if cx.conn.has(CtEntryFlags::SLEEPS) {
         note_use(cx.conn.entry.service);
-        // The client is a socket of the host that had to wait.
-        let source = &cx.conn.entry.to.src;
-        if *source == source.wait_address() {
-            return Err(Stop::FOR_WAIT_DEVICE);
-        }
     }
-    Ok(())
 }
 
 #[global]

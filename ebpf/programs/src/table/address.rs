@@ -3,11 +3,12 @@
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use skep_abi::{
     ConfigFlags, Egress, Endpoint, EndpointFlags, Interface, Ip, NODE_OWN, Remote, RemoteFlags,
+    XdpDevice,
 };
 use skep_global::global;
 
 use crate::maps::{
-    EGRESS, ENDPOINTS, INTERFACES, IPCACHE, NODE_ADDRS, SealedMap as _, config, is_on,
+    EGRESS, ENDPOINTS, INTERFACES, IPCACHE, NODE_ADDRS, SealedMap as _, XDP_DEVICES, config, is_on,
 };
 
 /// Finds the local pod that has an address. Without one, `pod` has no interface and no flags.
@@ -85,6 +86,12 @@ pub fn find_interface(ifindex: u32, interface: &mut Interface) -> bool {
 #[global]
 pub fn is_uplink(ifindex: u32) -> bool {
     INTERFACES.contains(ifindex)
+}
+
+/// The external interface that a device's frames with a VLAN id belong to; 0 if XDP leaves them.
+#[global]
+pub fn find_xdp_interface(ifindex: u32, vlan: u32) -> u32 {
+    XDP_DEVICES.read_or_default(XdpDevice { ifindex, vlan })
 }
 
 /// [`Interface::is_secondary`] of an interface.

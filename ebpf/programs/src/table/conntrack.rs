@@ -141,6 +141,15 @@ impl Connection {
             .toggle_stamp(verdict_stamp(generation, self.entry.serial))
     }
 
+    /// Reads the status of an entry that was just found. `false` if the connection is gone.
+    #[inline(always)]
+    pub fn reread(&mut self) -> bool {
+        Row::at(self.entry.row).is_some_and(|row| {
+            self.status = row.status();
+            self.status.serial == self.entry.serial && self.status.state.0 > CtState::DELETED.0
+        })
+    }
+
     /// Removes the connection, unless it has changed since it was found.
     #[inline(always)]
     pub fn release(&mut self) {

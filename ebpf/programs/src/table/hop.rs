@@ -34,6 +34,10 @@ pub struct Class(u64);
 impl Class {
     /// Packets of pods that are routed to the address.
     pub const ROUTED: Self = Self(1 << 32);
+    /// Translated packets that XDP sends to the backend that has the address.
+    pub const HAIRPIN: Self = Self(3 << 32);
+    /// Packets that XDP sends unchanged to the node of the backend that has the address.
+    pub const DIRECT: Self = Self(4 << 32);
 
     /// Tunnel packets to the node that has the address: those with one source port, or all.
     #[inline(always)]

@@ -7,6 +7,16 @@ use skep_global::global;
 use crate::kernel::atomic_add_u64;
 use crate::maps::{CONNTRACK, CT_BYTES, TRAFFIC, count};
 
+/// Loads a connection's counters into the CPU's cache, while it still waits for the connection's
+/// row. The atomic addition would wait for them alone.
+#[inline(always)]
+pub fn prefetch_bytes(entry: &CtEntry) {
+    if let Some(bytes) = CT_BYTES.get_ptr(entry.row) {
+        // SAFETY: the pointer is valid for the row.
+        unsafe { (&raw const (*bytes).sent).read_volatile() };
+    }
+}
+
 /// Moves the bytes of a connection whose row this CPU owns.
 #[global]
 pub fn settle_connection(entry: &CtEntry) {

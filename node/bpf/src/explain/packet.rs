@@ -1,4 +1,4 @@
-//! Traces a packet through the tc programs.
+//! Traces a packet through the XDP and tc programs.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
@@ -16,7 +16,7 @@ use super::{
     stopped,
 };
 use crate::error::Error;
-use crate::explain::trial::Ran;
+use crate::explain::trial::{Ran, XDP_PROGRAM};
 use crate::inspect::hook::place;
 use crate::kernel::clock::now_ns;
 use crate::kernel::interface::interface_name;
@@ -25,6 +25,9 @@ use crate::kernel::stack::{NoRoute, route};
 /// Verdicts of tc.
 const DROP: i32 = 2;
 const REDIRECT: i32 = 7;
+/// Verdicts of XDP.
+const XDP_DROP: i32 = 1;
+const XDP_PASS: i32 = 2;
 
 /// Programs that one packet can meet on a node. More would be a loop.
 const PROGRAMS_MAX: usize = 8;
@@ -36,7 +39,7 @@ const ATTEMPTS_MAX: u32 = 256;
 
 /// The next stage after a program.
 enum After {
-    /// A tc program.
+    /// A tc or XDP program.
     Program(&'static str, u32),
     /// The host stack decides about a packet from this interface.
     Stack(u32),
@@ -45,7 +48,7 @@ enum After {
 }
 
 impl Explainer<'_> {
-    /// Runs a tc program on a packet, then the following stages.
+    /// Runs a program on a packet, then the following stages.
     pub(super) fn run_from(
         &self,
         program: &'static str,
@@ -56,6 +59,7 @@ impl Explainer<'_> {
         let mut after = After::Program(program, ifindex);
         for _ in 0..PROGRAMS_MAX {
             after = match after {
+                After::Program(XDP_PROGRAM, ifindex) => self.run_xdp(ifindex, packet, steps)?,
                 After::Program(program, ifindex) => self.run(program, ifindex, packet, steps)?,
                 After::Stack(ifindex) => self.route_by_stack(ifindex, &ends(packet), steps)?,
                 After::End(outcome) => return Ok(outcome),
@@ -67,6 +71,41 @@ impl Explainer<'_> {
             ..
         } = ends(packet);
         Ok(stopped(source, destination, "loop"))
+    }
+
+    fn run_xdp(
+        &self,
+        ifindex: u32,
+        packet: &mut Vec<u8>,
+        steps: &mut Vec<Step>,
+    ) -> Result<After, Error> {
+        let before = ends(packet);
+        let ran = self.trial.run_xdp(packet, ifindex)?;
+        let Some(ran) = ran.filter(|ran| ran.verdict != XDP_PASS) else {
+            return Ok(After::Program("host_ingress", ifindex));
+        };
+
+        let seen = ends(packet);
+        let at = format!("{XDP_PROGRAM} at {}", interface_name(ifindex));
+        self.note_translation(&at, &before, &seen, steps)?;
+        if ran.verdict == XDP_DROP {
+            Ok(After::End(self.stop(
+                &at,
+                XDP_PROGRAM,
+                &seen,
+                &ran,
+                steps,
+            )?))
+        } else if ran.counted.contains(&Metric::DsrForward) {
+            self.redirect(&at, ifindex, &seen, &ran, steps)
+        } else {
+            Ok(After::End(self.leave(
+                &at,
+                "via this interface",
+                &seen,
+                steps,
+            )?))
+        }
     }
 
     fn run(

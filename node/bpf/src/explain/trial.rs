@@ -1,10 +1,11 @@
-//! A side-effect-free copy of the tc programs, for test runs.
+//! A side-effect-free copy of the tc and XDP programs, for test runs.
 //!
 //! The copy runs the same code on the same tables, but has private copies of the maps that programs
 //! write: connections, affinity, counters and the like. A test run thus decides as the
 //! attached program does, without affecting any connection. A simulation would be a second
 //! datapath, and go stale. Each map's declaration says whether it is shared or private.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
@@ -12,21 +13,26 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use skep_abi::{
     AFFINITY, Affinity, AffinityKey, CONFIG, CONNTRACK, CT_INDEX, ConfigFlags, Counter, CtEntry,
-    CtRow, InExplain, MAPS, METRICS, MapKind, MapSpec, Metric, Tuple,
+    CtRow, InExplain, MAPS, METRICS, MapKind, MapSpec, Metric, Tuple, XDP_DEVICES, XdpDevice,
 };
 
 use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
+use crate::inspect::programs::xdp_context;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::pin::{Pins, TRIALS};
 use crate::kernel::raw_map::RawMap;
 use crate::kernel::sys;
 use crate::kernel::table::Table;
+use crate::loader::attach::{IN_DRIVER, find};
 use crate::loader::layout::create_map;
 use crate::loader::load::Programs;
 
 /// The tc programs. The kernel has no test run for socket programs.
 const PROGRAMS: [&str; 4] = ["pod_egress", "pod_ingress", "host_ingress", "host_egress"];
+
+/// It is loaded only on a node that uses it.
+pub(super) const XDP_PROGRAM: &str = "host_xdp";
 
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 
@@ -34,6 +40,8 @@ static NUMBER: AtomicU32 = AtomicU32::new(0);
 #[derive(Debug)]
 pub(crate) struct Trial {
     programs: Programs,
+    /// A device with the XDP program, by the external interface that it receives for.
+    xdp_devices: BTreeMap<u32, XdpDevice>,
     cpus: usize,
     metrics: Table<u32, Counter>,
     pub(crate) ct_index: Table<Tuple, CtEntry>,
@@ -44,7 +52,7 @@ pub(crate) struct Trial {
 /// Result of a test run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ran {
-    /// The tc verdict.
+    /// The verdict of tc or XDP.
     pub(crate) verdict: i32,
     /// The counters that the program incremented.
     pub(crate) counted: Vec<Metric>,
@@ -65,13 +73,18 @@ impl Trial {
                 .context(|| format!("pin a copy of map {}", spec.name))?;
         }
         silence(&pins)?;
-        let programs = Programs::load_some(&pins, |name| PROGRAMS.contains(&name))?;
+        let xdp_devices = attached_xdp_devices(kernel)?;
+        let is_needed = |name: &str| {
+            PROGRAMS.contains(&name) || (name == XDP_PROGRAM && !xdp_devices.is_empty())
+        };
+        let programs = Programs::load_some(&pins, is_needed)?;
         let cpus = aya::util::nr_cpus().map_err(|(path, source)| Error::Sys {
             what: format!("read {path}"),
             source,
         })?;
         Ok(Self {
             programs,
+            xdp_devices,
             cpus,
             metrics: Table::open(&pins, METRICS)?,
             ct_index: Table::open(&pins, CT_INDEX)?,
@@ -88,14 +101,40 @@ impl Trial {
         packet: &mut Vec<u8>,
         ifindex: u32,
     ) -> Result<Ran, Error> {
-        let before = self.counts()?;
         let mut context = sys::RunContext::default();
         // `ingress_ifindex` and `ifindex`. Without the first, `host_egress` would take a translated
         // packet for one of the host's own.
         (context[9], context[10]) = (ifindex, ifindex);
+        self.run_in(program, packet, &context)
+    }
+
+    /// As [`Trial::run`], for the XDP program. `None` if it gets no frames of the interface.
+    pub(crate) fn run_xdp(&self, packet: &mut Vec<u8>, ifindex: u32) -> Result<Option<Ran>, Error> {
+        const MACS_LEN: usize = 12;
+        const VLAN_PROTOCOL: u32 = 0x8100;
+        let Some(device) = self.xdp_devices.get(&ifindex) else {
+            return Ok(None);
+        };
+        let tag = (VLAN_PROTOCOL << 16 | device.vlan).to_be_bytes();
+        let tag = if device.vlan == 0 { &[][..] } else { &tag };
+
+        packet.splice(MACS_LEN..MACS_LEN, tag.iter().copied());
+        let context = xdp_context(packet, device.ifindex);
+        let ran = self.run_in(XDP_PROGRAM, packet, &context)?;
+        packet.drain(MACS_LEN..MACS_LEN + tag.len());
+        Ok(Some(ran))
+    }
+
+    fn run_in(
+        &self,
+        program: &str,
+        packet: &mut Vec<u8>,
+        context: &sys::RunContext,
+    ) -> Result<Ran, Error> {
+        let before = self.counts()?;
         let program = self.programs.get(program).as_fd();
         let (verdict, _) =
-            sys::test_run(program, packet, &context, 1).context(|| "run a program".to_owned())?;
+            sys::test_run(program, packet, context, 1).context(|| "run a program".to_owned())?;
         let rose = Metric::ALL
             .into_iter()
             .zip(before.iter().zip(self.counts()?));
@@ -120,6 +159,20 @@ impl Trial {
         };
         Metric::ALL.into_iter().map(count).collect()
     }
+}
+
+/// The entries of `XDP_DEVICES` whose device has the program, by their interface.
+fn attached_xdp_devices(kernel: &Inspector) -> Result<BTreeMap<u32, XdpDevice>, Error> {
+    let links = kernel.pins.links()?;
+    let has_program = |device: &XdpDevice| {
+        let mut attached = links.iter().filter_map(|name| find(&IN_DRIVER, name));
+        attached.any(|(ifindex, ..)| ifindex == device.ifindex)
+    };
+    let entries = kernel.maps[XDP_DEVICES].dump()?.into_iter();
+    Ok(entries
+        .filter(|(device, _)| has_program(device))
+        .map(|(device, interface)| (interface, device))
+        .collect())
 }
 
 /// The map that test runs use in place of one of the node.

@@ -11,7 +11,6 @@ use crate::kernel::sys::{self, TCX_EGRESS, TCX_INGRESS};
 use crate::loader::attach::{
     AT_NETKIT, LINK_CGROUP, LINK_CLSACT, LINK_NETKIT, LINK_TCX, LINK_XDP, find, link_info,
 };
-use crate::loader::load::Programs;
 
 /// An attached program.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,26 +119,10 @@ impl Inspector {
         };
         sys::test_run(program.as_fd(), packet, &context, times).context(what)
     }
-
-    /// As [`Inspector::test_run`], for an XDP program that is not attached. It is loaded with the
-    /// node's maps.
-    ///
-    /// # Errors
-    /// The kernel rejects the program, or the frame is too short.
-    pub fn test_run_xdp(
-        &self,
-        name: &str,
-        packet: &mut Vec<u8>,
-        ifindex: u32,
-    ) -> Result<i32, Error> {
-        let programs = Programs::load_some(&self.pins, |other| other == name)?;
-        let context = xdp_context(packet, ifindex);
-        let ran = sys::test_run(programs.get(name).as_fd(), packet, &context, 1);
-        Ok(ran.context(|| format!("run program {name}"))?.0)
-    }
 }
 
-fn xdp_context(packet: &[u8], ifindex: u32) -> sys::RunContext {
+/// The context of a frame at the device `ifindex`.
+pub(crate) fn xdp_context(packet: &[u8], ifindex: u32) -> sys::RunContext {
     let mut context = sys::RunContext::default();
     context[sys::XDP_DATA_END] = packet.len() as u32;
     context[sys::XDP_INGRESS_IFINDEX] = ifindex;

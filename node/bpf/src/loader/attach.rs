@@ -86,7 +86,7 @@ pub(crate) static AT_WIREGUARD: AtInterface<1> = [("wireguard_", "wg_ingress", T
 pub(crate) const WAIT_DEVICES: [&str; 2] = ["skep-wait", "skep-wait-peer"];
 
 /// In the drivers of external interfaces.
-const IN_DRIVER: AtInterface<1> = [("xdp_", "host_xdp", XDP)];
+pub(crate) const IN_DRIVER: AtInterface<1> = [("xdp_", "host_xdp", XDP)];
 /// `XDP_FLAGS_DRV_MODE`
 const NATIVE: u32 = 1 << 2;
 

@@ -41,9 +41,7 @@ impl Programs {
             }
         }
 
-        let is_needed = |name: &str| {
-            !name.starts_with("test_") && (foreign_pods || !name.starts_with("foreign_"))
-        };
+        let is_needed = |name: &str| foreign_pods || !name.starts_with("foreign_");
         let programs = Self::load_some(pins, is_needed)?;
         // The object may have been built with another version of `skep-abi`.
         for spec in &MAPS {

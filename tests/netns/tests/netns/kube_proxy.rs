@@ -20,6 +20,7 @@ mod transfer;
 use std::collections::BTreeMap;
 
 use serde_json::Value;
+use skep_abi::Metric;
 use skep_codec::from_value;
 use skep_netmodel::{HostPort, HostPorts, Model, NodeIdentity, ObjectName};
 use skep_netns::{Cluster, Member};
@@ -69,6 +70,9 @@ fn services_differ_from_those_of_kube_proxy_only_as_listed() {
                     ),
                 );
             }
+        }
+        if stage::has_xdp() && routing == "native" {
+            assert!(cluster.nodes[0].counter(Metric::XdpForward) > 0);
         }
     }
     assert!(wrong.is_empty(), "unexpected answers:\n{}", encode(&wrong));

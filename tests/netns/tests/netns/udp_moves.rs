@@ -49,7 +49,7 @@ fn assert_no_loss(cluster: &Cluster, client: &Netns, to: SocketAddr, mut pods: [
 
     for _ in 0..6 {
         serve(cluster, pods, SERVER_PORT, true);
-        // XDP sees a flow from its second datagram on.
+        // The first datagram moves the flow, and the second one finds it in place.
         for _ in 0..2 {
             socket.send_to(b"query", to).unwrap();
             pending.push((

@@ -1,18 +1,19 @@
 //! XDP forwarding.
 
-use std::collections::BTreeSet;
+mod balancer;
+
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::IntoRawFd as _;
 
 use skep_abi::Metric;
 use skep_bpf::Xdp;
 use skep_cni::Uplink;
-use skep_logic::{ETH_LEN, Flow, IpHeader};
 use skep_netmodel::{Backend, Protocol, RoutingMode};
 use skep_netns::{
-    Cluster, Crafted, INTERFACE, OUTSIDE, Offload, POD_PORT, Setup, ask, backend, call_at,
-    datagrams_at, moved, node_port, service, set_offload, there_and_back, xdp_pass_all,
+    Cluster, INTERFACE, OUTSIDE, Offload, POD_PORT, Setup, ask, backend, call_at, datagrams_at,
+    moved, node_port, service, set_offload, there_and_back, xdp_pass_all,
 };
+use skep_testkit::Netns;
 use skep_testkit::packet::{Ends, Packets};
 
 use crate::mtu::{learns, unfragmented};
@@ -23,6 +24,7 @@ use crate::sizes::is_echoed;
 
 const PORT: u16 = 30_080;
 /// Verdicts of XDP and tcx.
+const XDP_DROP: i32 = 1;
 const XDP_PASS: i32 = 2;
 const XDP_TX: i32 = 3;
 const REDIRECT: i32 = 7;
@@ -38,11 +40,15 @@ fn cluster_with(setup: Setup) -> Cluster {
         xdp: Xdp::Native,
         ..setup
     });
-    // A veth only sends from XDP if its peer has an XDP program too. GRO on the peer is not enough
-    // on Linux 6.12. The program stays until its interface is deleted.
-    let attach = || xdp_pass_all(nix::net::if_::if_nametoindex("node1").unwrap()).unwrap();
-    let _link = cluster.switch.enter(attach).unwrap().into_raw_fd();
+    accept_frames(&cluster.switch, "node1");
     cluster
+}
+
+/// A veth only sends from XDP if its peer has an XDP program too. GRO on the peer is not enough on
+/// Linux 6.12. The program stays until its interface is deleted.
+pub(crate) fn accept_frames(netns: &Netns, peer: &str) {
+    let attach = || xdp_pass_all(nix::net::if_::if_nametoindex(peer).unwrap()).unwrap();
+    let _link = netns.enter(attach).unwrap().into_raw_fd();
 }
 
 /// As [`cluster`], with hosts that compute checksums themselves, as on a real network.
@@ -284,19 +290,18 @@ fn xdp_and_tcx_forward_identical_packets() {
                     34
                 }
         };
-        for frame in Packets::new(7, ends)
-            .filter(|frame| header(frame))
-            .take(20_000)
-        {
-            let mut behind = frame.clone();
-            let mut early = frame.clone();
-            let verdict = kernel
-                .test_run(&format!("host_ingress_{ifindex}"), &mut behind, ifindex)
-                .unwrap();
-            match kernel
-                .test_run(&format!("xdp_{ifindex}"), &mut early, ifindex)
-                .unwrap()
-            {
+        let frames = Packets::new(7, ends).filter(|frame| header(frame));
+        for (number, frame) in frames.take(20_000).enumerate() {
+            let run = |link: &str| {
+                let mut result = frame.clone();
+                let verdict = kernel.test_run(&format!("{link}_{ifindex}"), &mut result, ifindex);
+                (verdict.unwrap(), result)
+            };
+            // The programs take turns in opening connections.
+            let first = (number % 2 == 0).then(|| run("xdp"));
+            let (verdict, behind) = run("host_ingress");
+            let (action, early) = first.unwrap_or_else(|| run("xdp"));
+            match action {
                 XDP_PASS => assert_eq!(early, frame),
                 XDP_TX => {
                     assert_eq!(
@@ -312,49 +317,6 @@ fn xdp_and_tcx_forward_identical_packets() {
     };
     node.netns.enter(run).unwrap();
     assert!(sent_on > 250, "{sent_on}");
-}
-
-/// The stages that open a connection to a Service need no socket buffer.
-#[test]
-fn a_syn_is_balanced_from_an_xdp_context() {
-    let cluster = wired();
-    let node = &cluster.nodes[0];
-    let backends = [0, 1].map(|pod| cluster.pod(1, pod).addresses);
-    serve(&cluster, |family| {
-        Vec::from(backends.map(|addresses| backend(addresses[family], POD_PORT)))
-    });
-    // XDP needs the neighbor.
-    skep_netns::call(&node.netns, backends[0][0]).unwrap();
-
-    let kernel = node.datapath().inspect();
-    let frontend = SocketAddr::new(node.spec.addresses[0], PORT);
-    let open = |client_port| {
-        let ifindex = nix::net::if_::if_nametoindex(INTERFACE).unwrap();
-        let syn = Crafted::at_uplink("host_ingress", (OUTSIDE, client_port), frontend, "S");
-        let mut by_xdp = syn.frame();
-        let verdict = kernel.test_run_xdp("test_xdp_open", &mut by_xdp, ifindex);
-        assert_eq!(verdict.unwrap(), XDP_TX);
-
-        // tc finds the connection that XDP has opened, with its backend and its source port.
-        let by_tc = syn.run(&kernel).unwrap();
-        assert_eq!(by_tc[ETH_LEN..], by_xdp[ETH_LEN..]);
-
-        let ip = IpHeader::parse(&by_xdp).unwrap().unwrap();
-        let tuple = Flow::parse(&by_xdp, &ip).tuple;
-        assert_eq!(IpAddr::from(tuple.src), frontend.ip());
-        assert_eq!(tuple.dst_port.get(), POD_PORT);
-        IpAddr::from(tuple.dst)
-    };
-
-    // One of two backends is missed by 32 connections with a chance of one in two billion.
-    let mut reached = BTreeSet::new();
-    for client_port in 40_000..40_032 {
-        reached.insert(node.netns.enter(|| open(client_port)).unwrap());
-        if reached.len() == backends.len() {
-            break;
-        }
-    }
-    assert_eq!(reached, backends.map(|addresses| addresses[0]).into());
 }
 
 #[test]

@@ -379,6 +379,7 @@ fn decision(event: &v1::FlowEvent) -> String {
         ("decided", "pod_to_tunnel") => "leaves through the tunnel".to_owned(),
         ("decided", "pod_to_stack") => "is passed to the node's network stack".to_owned(),
         ("decided", "masquerade_forward") => "is masqueraded to the node's address".to_owned(),
+        ("decided", "xdp_forward") => "leaves through a host interface, by XDP".to_owned(),
         ("decided", "dsr_forward") => "is forwarded to the backend's node (DSR)".to_owned(),
         ("forwarded", _) => match (event.latency_us, &event.service) {
             (Some(latency_us), _) => format!("established with {to} after {latency_us} µs"),

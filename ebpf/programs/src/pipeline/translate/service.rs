@@ -15,7 +15,8 @@ use skep_abi::{
 use skep_global::global;
 use skep_logic::{
     Client, Decision, FrontendTables as _, History, ON_LINK_HOPS, Part, Tables as _, Transport,
-    copy, copy_reversed, decide_first_datagram, is_in_place, is_service_address, joins_session,
+    copy, copy_reversed, decide_first_datagram, is_in_place, is_service_address, is_sticky,
+    joins_session, usable,
 };
 
 use self::caller::{decide_packet, recall_backend, screen_external, screen_missing};
@@ -29,7 +30,7 @@ use crate::observe::stats::{FLOW, REFUSED, add_stat};
 use crate::observe::traffic::choose_metering;
 use crate::pipeline::classify;
 use crate::pipeline::track::{self, Opener};
-use crate::step::{Step, Stop};
+use crate::step::{Step, Stop, pass_if};
 use crate::table::address::{find_egress, is_host_local, is_pod_ip, remote_flags};
 use crate::table::conntrack::retire_connection;
 use crate::table::inherited::is_inherited;
@@ -53,6 +54,36 @@ pub fn balance_external(packet: impl AnyPacket, cx: &mut Context) -> Step {
         open_external(packet, cx)?;
     }
     Ok(())
+}
+
+/// As [`balance_external`], for a packet that may open a connection. It passes untouched if it is
+/// for no Service, or needs an answer.
+#[global]
+pub fn balance_in_driver(packet: impl AnyPacket, cx: &mut Context) -> Step {
+    pass_if(is_left_to_netfilter(cx))?;
+    match decide_external(packet, cx) {
+        Decision::Serve => connect_external(packet, cx),
+        Decision::SourceDenied => refuse(cx, Decision::SourceDenied, packet.len()),
+        _ => Err(Stop::PASS),
+    }
+}
+
+/// Whether [`balance_in_driver`] will not pass the packet, unless the Service changes meanwhile.
+#[global]
+pub fn needs_no_answer(packet: impl AnyPacket, cx: &mut Context) -> bool {
+    cx.query.client = Client::External;
+    let found = Services.lookup(&cx.flow.tuple, &mut cx.query);
+    let is_ours = match screen_external(packet, cx, found) {
+        Decision::Serve => usable(&cx.query.frontend) != 0 && !cx.query.frontend.makes_wait(),
+        screened => screened == Decision::SourceDenied,
+    };
+    is_ours && !is_left_to_netfilter(cx)
+}
+
+/// Whether a packet that has a connection to a Service needs the decision again.
+#[inline(always)]
+pub fn needs_balancing(cx: &mut Context) -> bool {
+    cx.flow.opens && !cx.conn.is_reply() && (cx.ip.proto == PROTO_TCP || !is_settled(cx))
 }
 
 /// Gives a packet from the host to the wait address a connection to a backend. Its socket knows the
@@ -162,17 +193,6 @@ pub fn is_error_for_other_node(packet: impl AnyPacket, cx: &mut Context) -> bool
         && find_remote_dsr_backend(packet, cx)
 }
 
-/// Whether the Service still admits the packet's client, and its flow keeps its backend and row.
-#[global]
-pub fn is_backend_listed(cx: &mut Context) -> bool {
-    cx.query.client = Client::External;
-    if Services.lookup(&cx.flow.tuple, &mut cx.query) != Decision::Serve {
-        return false;
-    }
-    recall_backend(cx);
-    is_in_place(&Services, &cx.flow.tuple, &mut cx.query)
-}
-
 /// Whether a packet from outside that no frontend has taken is for a Service's external address,
 /// and for no one else.
 #[global]
@@ -273,14 +293,39 @@ fn open_local(packet: impl AnyPacket, cx: &mut Context) -> Step {
     Ok(())
 }
 
+/// Whether a decision about a datagram would change nothing: the Service still admits its client,
+/// and its flow keeps its backend and row.
+#[global]
+fn is_settled(cx: &mut Context) -> bool {
+    cx.query.client = Client::External;
+    let is_served = Services.lookup(&cx.flow.tuple, &mut cx.query) == Decision::Serve;
+    // Each datagram renews its client's affinity, and keeps its Service awake.
+    let frontend = &cx.query.frontend;
+    if !is_served || is_sticky(frontend) || frontend.flags.contains(SvcFlags::SLEEPS) {
+        return false;
+    }
+    recall_backend(cx);
+    is_in_place(&Services, &cx.flow.tuple, &mut cx.query)
+}
+
 #[global]
 fn open_external(packet: impl AnyPacket, cx: &mut Context) -> Step {
-    let screen = |cx: &mut Context, found| screen_external(packet, cx, found);
-    match decide_packet(packet, cx, Client::External, screen) {
-        Decision::Serve => {}
-        Decision::Pass => return Ok(()),
-        refused => return refuse(cx, refused, packet.len()),
+    match decide_external(packet, cx) {
+        Decision::Serve => connect_external(packet, cx),
+        Decision::Pass => Ok(()),
+        refused => refuse(cx, refused, packet.len()),
     }
+}
+
+#[inline(always)]
+fn decide_external(packet: impl AnyPacket, cx: &mut Context) -> Decision {
+    let screen = |cx: &mut Context, found| screen_external(packet, cx, found);
+    decide_packet(packet, cx, Client::External, screen)
+}
+
+/// Gives a packet from another host a connection to the chosen backend, unless it has one.
+#[inline(always)]
+fn connect_external(packet: impl AnyPacket, cx: &mut Context) -> Step {
     if !prepare_connection(cx) {
         return Ok(());
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use skep_bpf::Options;
-use skep_netns::{Cluster, INTERFACE, Setup, write_sysctl};
+use skep_netns::{Cluster, INTERFACE, Offload, Setup, set_offload, write_sysctl};
 use skep_testkit::wait_until;
 use tokio::sync::watch;
 
@@ -17,6 +17,7 @@ use super::history::words;
 use super::peer::{KubeProxy, remove_skep, serve_api, set_timeout};
 use super::stage::{self, Host, NODE_PORTS, TARGET_PORT, place};
 use super::transfer::add_detour;
+use crate::xdp::accept_frames;
 
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(6);
 const LONG_TIMEOUT: Duration = Duration::from_hours(1);
@@ -231,6 +232,10 @@ impl<'a> Site<'a> {
             &format!("link add nic2 type veth peer nic2 netns {}", outside.name()),
         )
         .unwrap();
+        if stage::has_xdp() {
+            set_offload(outside, "nic2", Offload::Checksums, false);
+            accept_frames(outside, "nic2");
+        }
         for (host, command) in WIRING {
             self.ip(host, command).unwrap();
         }

@@ -4,11 +4,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde_json::{Value, json};
+use skep_bpf::Xdp;
 use skep_netmodel::RoutingMode;
-use skep_netns::{Cluster, INTERFACE, Member, OUTSIDE, OUTSIDE_V6, Setup, write_sysctl};
+use skep_netns::{
+    Cluster, INTERFACE, Member, OUTSIDE, OUTSIDE_V6, Offload, Setup, set_offload, write_sysctl,
+};
 use skep_testkit::Netns;
 
 use super::table::{BACKENDS, Cell, POLICIES};
+use crate::xdp::accept_frames;
 
 pub(super) const TARGET_PORT: u16 = 9_090;
 pub(super) const HOST_PORT: u16 = 9_091;
@@ -91,6 +95,11 @@ pub(super) fn cluster(routing: &str) -> Cluster {
     )
 }
 
+/// Whether the nodes balance in XDP, as with `./x compare services --xdp`.
+pub(super) fn has_xdp() -> bool {
+    std::env::var_os("SKEP_COMPARE_XDP").is_some()
+}
+
 /// Two nodes whose default route leads to the host outside. That sends everything to the first
 /// node, and forwards nothing.
 pub(super) fn cluster_with(routing: &str, setup: Setup) -> Cluster {
@@ -103,8 +112,17 @@ pub(super) fn cluster_with(routing: &str, setup: Setup) -> Cluster {
     let cluster = Cluster::new(&Setup {
         routing,
         annotations,
+        xdp: if has_xdp() { Xdp::Native } else { Xdp::Off },
         ..setup
     });
+    if has_xdp() {
+        // XDP leaves packets to tc whose checksum no device has completed.
+        set_offload(&cluster.outside, INTERFACE, Offload::Checksums, false);
+        for node in &cluster.nodes {
+            set_offload(&node.netns, INTERFACE, Offload::Checksums, false);
+            accept_frames(&cluster.switch, &node.spec.name);
+        }
+    }
     for (name, router) in [
         ("node1", "outside"),
         ("node2", "outside"),

@@ -292,6 +292,30 @@ fn a_flow_that_xdp_forwards_is_denied_too() {
 }
 
 #[test]
+fn xdp_applies_the_policies_once_to_a_new_connection() {
+    const NODE_PORT: u16 = 30_000;
+    let mut stage = Stage::on(crate::xdp::wired());
+    let audit = json!({"network.skep.io/audit": "true"});
+    stage.set("ingress", &outside(), OPEN, &audit);
+    let node = stage.node();
+    let to = SocketAddr::new(node.spec.addresses[0], NODE_PORT);
+
+    // tc delivers to a local backend, and refuses if there is none.
+    for backend_node in [Some(1), Some(0), None] {
+        let pod = backend_node.map(|node| stage.cluster.pod(node, 0));
+        let backends = pod.map(|pod| backend(pod.addresses[0], POD_PORT));
+        let frontends = [node_port(NODE_PORT)];
+        let change = service("tcp", Protocol::Tcp, &frontends, backends.as_slice());
+        node.datapath().apply_services(&[change]).unwrap();
+
+        let call = || call_at(&stage.cluster.outside, to).is_ok();
+        let outcome = skep_netns::moved(node, Metric::PolicyAudited, call);
+        assert_eq!(outcome, (pod.is_some(), 1), "{backend_node:?}");
+    }
+    assert!(node.counter(Metric::XdpForward) > 0);
+}
+
+#[test]
 fn open_connections_are_evaluated_by_their_opener_also_after_a_restart() {
     let mut stage = Stage::new(Native);
     let own = stage.node().spec.addresses[0];
