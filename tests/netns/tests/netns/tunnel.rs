@@ -337,9 +337,17 @@ fn packets_of_an_accepted_node_are_checked_like_those_from_the_device() {
         wait_until(what, WITHIN, || Ok(count() == BURST)).unwrap();
     };
 
-    let [_, passed] = through_device(receiver, || send(&packet(OVERLAY_VNI, other), 2));
-    wait_for_all("forged", &|| receiver.counter(Metric::DropTunnelSource));
-    assert!(passed < BURST, "{passed} packets took the device");
+    // A busy kernel handles packets in batches, in which all that follow a sample take the device.
+    let forged = || receiver.counter(Metric::DropTunnelSource);
+    wait_until("forged packets past the device", WITHIN, || {
+        let before = forged();
+        let [_, passed] = through_device(receiver, || {
+            send(&packet(OVERLAY_VNI, other), 2);
+            wait_for_all("forged", &|| forged() - before);
+        });
+        Ok(passed < BURST)
+    })
+    .unwrap();
     send(&packet(OVERLAY_VNI + 1, own), 2);
     wait_for_all("another VNI", &|| receiver.counter(Metric::DropTunnelId));
     send(&packet(OVERLAY_VNI, own), CE);
