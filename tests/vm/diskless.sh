@@ -26,7 +26,8 @@ if [ ! -e "$kernel" ] || [ ! -e "$modules" ]; then (
 # add_binary PATH NAME: installs a binary as /bin/NAME, with its libraries.
 add_binary() {
     strip -o "$root/bin/$2" "$1"
-    cp --parents --dereference $(ldd "$1" | grep -o '/[^ ]*') "$root"
+    # A static binary has none.
+    for library in $(ldd "$1" 2>/dev/null | grep -o '/[^ ]*'); do cp --parents --dereference "$library" "$root"; done
 }
 
 # add_module NAME: loads a module at boot, after its dependencies. One that has no file is built in.

@@ -16,7 +16,7 @@ use self::catalog::{BENCHMARKS, Benchmark};
 use crate::arch::Arch;
 use crate::build::{self, Profile};
 use crate::shell::{self, say};
-use crate::{debian, image, kubectl, paths, upstream};
+use crate::{debian, ebpf, image, kubectl, paths, upstream};
 
 const ALL: &str = "all";
 const DRIVER: &str = "skep-bench";
@@ -45,6 +45,9 @@ pub(crate) struct Args {
     /// downloaded one.
     #[arg(long, value_name = "BINARY")]
     peer: Option<PathBuf>,
+    /// Run `dispatch` or `forward` on the booted kernel of this Debian release, which has IPVS.
+    #[arg(long, value_name = "RELEASE", value_parser = ["bookworm", "trixie"])]
+    kernel: Option<String>,
     /// The benchmark's own flags. For `all`, the benchmarks to run [default: all].
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     rest: Vec<String>,
@@ -79,6 +82,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         return run_all(args);
     }
     let benchmark = catalog::find(&args.name)?;
+    ensure!(
+        args.kernel.is_none() || matches!(benchmark.name, "dispatch" | "forward"),
+        "only dispatch and forward take --kernel"
+    );
     benchmark.check_tools()?;
     let skep = args.skep()?;
     let out = match &args.out {
@@ -94,8 +101,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 /// Records each benchmark when it ends, so that a second call continues with the others.
 fn run_all(args: &Args) -> Result<()> {
     ensure!(
-        !args.dev && args.out.is_none() && args.peer.is_none(),
-        "`all` takes no --dev, --out or --peer"
+        !args.dev && args.out.is_none() && args.peer.is_none() && args.kernel.is_none(),
+        "`all` takes no --dev, --out, --peer or --kernel"
     );
     let named = args
         .rest
@@ -174,6 +181,13 @@ fn measure(
             skep.display()
         );
     }
+    if let Some(release) = &args.kernel {
+        let mut script = Command::new(paths::root().join("tests/vm/lab.sh"));
+        script.arg(ebpf::kernels()).arg(release);
+        script.arg(skep.with_file_name("skep-lab")).arg(out);
+        return shell::run(script.arg(benchmark.name).args(flags));
+    }
+
     let mut command;
     match benchmark.name {
         "chart" => {

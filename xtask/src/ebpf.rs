@@ -77,7 +77,7 @@ pub(crate) fn has_loaded() -> bool {
         .is_ok_and(|loaded| fs::read(object()).is_ok_and(|object| object == loaded))
 }
 
-fn kernels() -> PathBuf {
+pub(crate) fn kernels() -> PathBuf {
     paths::cache().join("kernels")
 }
 

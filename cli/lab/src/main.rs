@@ -98,6 +98,9 @@ fn print(results: &Results, detail: Detail) {
     for line in left_out(results) {
         println!("Left out: {line}");
     }
+    if results.host.emulated {
+        println!("Emulated: QEMU emulates this CPU, which distorts times and their ratios.");
+    }
 }
 
 /// Prints the latencies of Skep and nftables as ratios to a direct connection.

@@ -41,6 +41,9 @@ pub struct Host {
     pub turbo: Option<bool>,
     /// Whether the host is a VM, which noisy neighbours may disturb.
     pub virtualised: bool,
+    /// Whether QEMU emulates an x86-64 CPU. Times then say little, and so do their ratios.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub emulated: bool,
     /// The one-minute load average at the start.
     pub load_at_start: f64,
     /// Kernel settings by their sysctl names.
@@ -78,6 +81,7 @@ impl Host {
                 .or_else(|| first_line(&format!("{CPU}/cpufreq/boost")).map(|text| text == "1")),
             virtualised: lines(&cpuinfo, "flags")
                 .any(|flags| flags.split(' ').any(|flag| flag == "hypervisor")),
+            emulated: is_emulated(),
             load_at_start: field(&load, "")
                 .and_then(|text| text.parse().ok())
                 .unwrap_or(0.0),
@@ -106,6 +110,20 @@ impl Host {
             self.tools.insert(name.to_owned(), line.trim().to_owned());
         }
     }
+}
+
+/// QEMU's Tiny Code Generator names itself in the hypervisor's leaf of `CPUID`.
+#[cfg(target_arch = "x86_64")]
+fn is_emulated() -> bool {
+    let leaf = std::arch::x86_64::__cpuid(0x4000_0000);
+    let signature = [leaf.ebx, leaf.ecx, leaf.edx].map(u32::to_le_bytes);
+    signature.as_flattened() == b"TCGTCGTCGTCG"
+}
+
+/// Other architectures have no such signature.
+#[cfg(not(target_arch = "x86_64"))]
+fn is_emulated() -> bool {
+    false
 }
 
 /// The mitigations that add work to each system call, context switch or indirect call.

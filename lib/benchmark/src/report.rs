@@ -117,7 +117,9 @@ fn page(results: &Results, pictures: &[(&Plot, String)]) -> String {
 pub(crate) fn origin(results: &Results) -> String {
     let host = &results.host;
     let cpu = host.cpu.as_deref().unwrap_or("unknown CPU");
-    let machine = if host.virtualised {
+    let machine = if host.emulated {
+        "emulated machine"
+    } else if host.virtualised {
         "virtual machine"
     } else {
         "machine"
