@@ -17,6 +17,8 @@ use crate::paths;
 use crate::shell::{cargo, read, run, say};
 
 const TARGET: &str = "bpfel-unknown-none";
+/// The Debian releases whose kernels are booted.
+const RELEASES: [&str; 2] = ["bookworm", "trixie"];
 /// Separates the words of `CARGO_ENCODED_RUSTFLAGS`.
 const UNIT_SEPARATOR: &str = "\u{1f}";
 
@@ -60,7 +62,7 @@ pub(crate) fn check_stack() -> Result<()> {
 /// Loads every program on the booted kernels of Debian 12 and 13.
 pub(crate) fn load_on_kernels() -> Result<()> {
     let checker = checker()?;
-    for release in ["bookworm", "trixie"] {
+    for release in RELEASES {
         let mut script = Command::new(paths::root().join("tests/vm/load.sh"));
         run(script
             .arg(kernels())
@@ -69,6 +71,20 @@ pub(crate) fn load_on_kernels() -> Result<()> {
             .arg(object()))?;
     }
     Ok(fs::copy(object(), kernels().join("loaded")).map(drop)?)
+}
+
+/// Runs `tests/drivers` on the booted kernels of Debian 12 and 13.
+pub(crate) fn test_drivers() -> Result<()> {
+    let build = ["build", "--quiet", "--locked", "--workspace"];
+    run(cargo().args(build).args(["--bin", "skep-drivers"]))?;
+    for release in RELEASES {
+        let mut script = Command::new(paths::root().join("tests/vm/drivers.sh"));
+        run(script
+            .arg(kernels())
+            .arg(release)
+            .arg(paths::target().join("debug/skep-drivers")))?;
+    }
+    Ok(())
 }
 
 /// Whether [`load_on_kernels`] has passed with this object.

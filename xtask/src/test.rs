@@ -118,6 +118,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             "load the eBPF programs on older kernels",
             ebpf::load_on_kernels,
         )?;
+        step(
+            "test XDP in the drivers of those kernels",
+            ebpf::test_drivers,
+        )?;
     }
 
     stop_on_signals()?;

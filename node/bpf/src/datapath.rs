@@ -23,6 +23,7 @@ pub(crate) mod sweep;
 pub(crate) mod takeover;
 pub(crate) mod wait;
 pub(crate) mod watch;
+pub(crate) mod xdp;
 
 use std::fs::File;
 use std::sync::atomic::AtomicBool;

@@ -88,17 +88,6 @@ pub enum Error {
     /// The log of the programs cannot be read.
     #[error("cannot read the eBPF debug log")]
     DebugLog(#[source] Box<aya_log::Error>),
-    /// An interface's driver rejected the XDP program.
-    #[error(
-        "cannot attach the XDP program to interface {ifindex}: its driver may not support XDP, another program may be attached (see `ip link`), its MTU may be too large, or LRO may be on"
-    )]
-    Xdp {
-        /// The interface index.
-        ifindex: u32,
-        /// The errno.
-        #[source]
-        source: io::Error,
-    },
     /// Without tcx, an interface needs the qdisc clsact, and has the older one in its place.
     #[error(
         "interface {name} has an ingress qdisc, where this kernel needs clsact: run `tc qdisc del dev {name} ingress` and add its filters to clsact, or boot Linux 6.6 or newer"

@@ -3,6 +3,8 @@
 pub(crate) mod btf;
 pub(crate) mod clock;
 pub(crate) mod clsact;
+pub(crate) mod device;
+pub(crate) mod driver;
 pub(crate) mod drop_reasons;
 pub(crate) mod grace;
 pub(crate) mod interface;
@@ -18,3 +20,4 @@ pub(crate) mod sock_diag;
 pub(crate) mod stack;
 pub(crate) mod sys;
 pub(crate) mod table;
+pub(crate) mod virtio;

@@ -11,3 +11,4 @@ pub(crate) mod options;
 pub(crate) mod tracepoint;
 pub(crate) mod uplink;
 pub(crate) mod xdp;
+pub(crate) mod xdp_mode;

@@ -61,6 +61,7 @@ pub struct Uplinks {
     route_mtus: watch::Receiver<Vec<RouteMtu>>,
     custom_routing: watch::Receiver<bool>,
     uniform_routing: watch::Receiver<bool>,
+    device_changes: watch::Receiver<()>,
     tasks: [JoinHandle<()>; 2],
 }
 
@@ -86,6 +87,7 @@ impl Uplinks {
         let (routing_sender, custom_routing) = watch::channel(routing.is_custom);
         let (uniform_sender, uniform_routing) = watch::channel(routing.is_uniform());
         let (mtu_sender, route_mtus) = watch::channel(observe_route_mtus(&interfaces).await?);
+        let (device_sender, device_changes) = watch::channel(());
 
         let observer = tokio::spawn(async move {
             // A flag stays set after a failed read, so that the next event repeats it.
@@ -97,6 +99,9 @@ impl Uplinks {
                 for (event, _) in
                     std::iter::successors(Some(first), |_| events.next().now_or_never().flatten())
                 {
+                    if may_change_devices(&event) {
+                        device_sender.send_replace(());
+                    }
                     interfaces_changed |= may_change_uplinks(&event);
                     mtus_changed |= may_change_mtus(&event, !mtu_sender.borrow().is_empty());
                     routing_changed |= routing.is_outdated_by(&event);
@@ -129,6 +134,7 @@ impl Uplinks {
             route_mtus,
             custom_routing,
             uniform_routing,
+            device_changes,
             tasks: [reader, observer],
         })
     }
@@ -159,6 +165,12 @@ impl Uplinks {
     #[must_use]
     pub fn uniform_routing(&self) -> watch::Receiver<bool> {
         self.uniform_routing.clone()
+    }
+
+    /// Changes when any device but Skep's own does, as by a new MTU or a bond's failover.
+    #[must_use]
+    pub fn device_changes(&self) -> watch::Receiver<()> {
+        self.device_changes.clone()
     }
 }
 
@@ -193,6 +205,14 @@ async fn publish<T: PartialEq>(
             );
         }
     }
+}
+
+fn may_change_devices(event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
+    let is_about_other = matches!(
+        &event.payload,
+        NetlinkPayload::InnerMessage(message) if !matches!(message, NewLink(_) | DelLink(_))
+    );
+    !is_about_other && may_change_uplinks(event)
 }
 
 /// Most events are about pods, and cause no work.

@@ -22,7 +22,7 @@ const ROUTE_LEASE: Duration = Duration::from_secs(10);
 const RENEW_AFTER: Duration = Duration::from_secs(4);
 
 /// The node's external interfaces.
-pub(crate) struct Interfaces {
+pub struct Interfaces {
     datapath: Arc<Datapath>,
     uplinks: Uplinks,
     /// Addresses that the node has regardless of its interfaces.
@@ -39,7 +39,7 @@ impl Interfaces {
     ///
     /// # Errors
     /// Interfaces cannot be listed, or the datapath returns an error.
-    pub(crate) async fn open(
+    pub async fn open(
         datapath: &Arc<Datapath>,
         names: &[String],
         node_ips: &[IpAddr],
@@ -83,8 +83,12 @@ impl Interfaces {
         self.addresses.subscribe()
     }
 
+    pub(crate) fn device_changes(&self) -> watch::Receiver<()> {
+        self.uplinks.device_changes()
+    }
+
     /// Applies every change until `stop`.
-    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         tokio::select! {
             () = self.apply_changes(stop) => {}
             () = self.renew_route_lease() => {}
@@ -211,7 +215,6 @@ impl Interfaces {
             let Uplink {
                 index: ifindex,
                 gateway_v6,
-                is_veth,
                 is_secondary,
                 has_containers,
                 ..
@@ -220,7 +223,6 @@ impl Interfaces {
                 ifindex,
                 addresses: interface.addresses.clone(),
                 gateway_v6,
-                is_veth,
                 is_secondary,
                 has_containers,
             }

@@ -20,8 +20,8 @@
 //! Channels: each loop reads the replica of the network stream in [`Watches`]. Those for Services,
 //! policy and routing mark the revisions that they have written. Notices reach the writer of
 //! Events through a fair queue. `watch` channels hold the latest value of everything else: the
-//! pods' attachments, the node's addresses, and the addresses of load balancers, which go from the
-//! service loop to the announcements and on to BGP.
+//! pods' attachments, the node's addresses, the state of XDP, and the addresses of load balancers,
+//! which go from the service loop to the announcements and on to BGP.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
@@ -67,8 +67,10 @@ mod socket;
 mod stale;
 mod traffic;
 mod watches;
+mod xdp;
 
 pub use addon::{NETWORK_READY_REASON, remove_addon, run_addon};
+pub use interfaces::Interfaces;
 pub use kube_proxy::{ProxyState, stand_by};
 pub use loops::start_loops;
 pub use mode::Mode;
@@ -85,3 +87,4 @@ pub use skep_bpf::remove_wait_device;
 pub use skep_dns::{is_server as is_dns_server, server_main as dns_server_main};
 pub use socket::socket_path;
 pub use watches::Watches;
+pub use xdp::{XdpIntervals, XdpLoop};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::Node;
 use skep_bpf::Phase;
-use skep_informer::{Feed, Recorder};
+use skep_informer::{EventType, Feed, Recorder};
 use skep_netmodel::{NodeIdentity, ZONE};
 use skep_netstream::v1::Kind;
 use skep_supervisor::Tasks;
@@ -30,6 +30,7 @@ use crate::routing::Routing;
 use crate::services::ServiceLoop;
 use crate::settings::Serve;
 use crate::watches::Watches;
+use crate::xdp::{XdpIntervals, XdpLoop};
 use crate::{
     bgp, conntrack, dns, host_ports, outliers, own_node, policy, proxy_health, service_watches,
     services, sleep, stale,
@@ -53,6 +54,7 @@ const LOOPS: &[Loop] = &[
     Loop::new("outliers", ALL, start_outliers),
     Loop::new("sleep", CNI, start_sleep),
     Loop::new("interfaces", ALL, start_interfaces),
+    Loop::new("xdp", ALL, start_xdp),
     Loop::new("takeover", PROXY, start_takeover),
     // After "takeover", whose state it uses.
     Loop::new("lifecycle", PROXY, start_lifecycle),
@@ -317,6 +319,24 @@ fn start_interfaces(wiring: &mut Wiring<'_>) -> Result<()> {
     Ok(())
 }
 
+fn start_xdp(wiring: &mut Wiring<'_>) -> Result<()> {
+    let interfaces = wiring.node.interfaces()?;
+    let xdp = XdpLoop::new(
+        wiring.node.datapath()?,
+        &interfaces,
+        wiring.node.xdp.clone(),
+        XdpIntervals::default(),
+    );
+    let recorder = wiring.recorder.clone();
+    let node = own_node::reference(&wiring.options.name);
+    let warn = move |reason: &'static str, message: String| {
+        recorder.event(EventType::Warning, node.clone(), reason, message);
+    };
+
+    wiring.spawn(move |stop| xdp.clone().run(warn.clone(), stop));
+    Ok(())
+}
+
 fn start_takeover(wiring: &mut Wiring<'_>) -> Result<()> {
     let datapath = wiring.node.datapath()?;
     // An observer's role may not allow it to watch Pods. It needs this loop only to hand back a
@@ -515,8 +535,8 @@ mod tests {
     /// The chart's role for a service proxy grants only what these loops need.
     #[test]
     fn a_service_proxy_runs_only_the_loops_for_services() {
-        let expected = "conntrack stale-sockets outliers interfaces takeover lifecycle health \
-                        services traffic";
+        let expected = "conntrack stale-sockets outliers interfaces xdp takeover lifecycle \
+                        health services traffic";
         assert_eq!(names(ServiceProxy).join(" "), expected);
         assert_eq!(names(Observe).join(" "), expected);
     }

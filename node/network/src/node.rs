@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 use skep_bpf::{Datapath, Phase};
 use skep_cni::{Network, WireGuard};
 use skep_netmodel::{Failsafe, dns_server_pod};
-use skep_observe::{InspectService, Timing, Verify};
+use skep_observe::{InspectService, Timing, Verify, v1};
+use tokio::sync::watch;
 
 use crate::bgp::Peers;
 use crate::endpoints::PodEndpoints;
@@ -34,6 +35,7 @@ pub struct NodeNetwork {
     pub(crate) policy_timing: Arc<Timing>,
     pub(crate) health: Arc<ProxyHealth>,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) xdp: watch::Sender<v1::Xdp>,
     datapath: Option<Arc<Datapath>>,
     interfaces: Option<Arc<Interfaces>>,
     tables: Option<Arc<ServiceTables>>,
@@ -66,6 +68,7 @@ impl NodeNetwork {
             policy_timing: Arc::default(),
             health,
             peers: Arc::default(),
+            xdp: watch::Sender::default(),
             datapath: None,
             interfaces: None,
             tables: None,
@@ -236,6 +239,7 @@ impl NodeNetwork {
         )
         .with_dns(dns::server_dir(&self.options))
         .with_traffic(traffic)
+        .with_xdp(self.xdp.subscribe())
         .with_wireguard(self.wireguard.clone());
         if self.options.mode.has_pod_network() {
             inspect = inspect.with_bgp(Arc::clone(&self.peers) as _);

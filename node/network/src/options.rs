@@ -201,6 +201,7 @@ impl Options {
             .routed_cluster_ips
             .unwrap_or(self.mode.replaces_kube_proxy());
         options.xdp = settings.xdp;
+        options.xdp_drivers.clone_from(&settings.xdp_drivers);
         options.tunnel_bypass = !settings.no_tunnel_bypass;
         options.traffic_accounting = !settings.no_traffic_accounting;
         options.timeouts = settings.conntrack_timeouts.unwrap_or_default();

@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::{Arg, Command};
 use ipnet::IpNet;
 use skep_bpf::SNAT_ADDRS_MAX;
-use skep_bpf::{MapSizes, TUNNEL_PORT, Timeouts, Xdp};
+use skep_bpf::{MapSizes, TUNNEL_PORT, Timeouts, XDP_DRIVERS, Xdp};
 use skep_cni::SNAT_ADDRESSES_DEFAULT;
 use skep_dns::{Name, Stub};
 use skep_flags::{duration, ports};
@@ -52,9 +52,13 @@ pub struct NetworkSettings {
     #[arg(long, value_name = "FILTER", value_parser = FlowExport::parse_filter)]
     pub flow_export_filter: Option<skep_observe::v1::WatchFlowsRequest>,
     /// XDP mode for forwarding external traffic to backends on other nodes: native (in the driver),
-    /// off (at tc), or auto (native if the drivers support it and there is no tunnel).
+    /// off (at tc), or auto (native at --xdp-drivers, while a Service has such backends and there
+    /// is no tunnel).
     #[arg(long, default_value_t = Xdp::Auto, value_name = "MODE")]
     pub xdp: Xdp,
+    /// The drivers at which --xdp auto attaches, as ethtool -i names them.
+    #[arg(long, value_delimiter = ',', default_values = XDP_DRIVERS, value_name = "DRIVER,…")]
+    pub xdp_drivers: Vec<String>,
     /// Where pods' connections to Services are translated, unless a pod's annotations decide:
     /// socket (in system calls) or packet (outside the pod, as service meshes need).
     #[arg(long, default_value_t = ServiceTranslation::Socket, value_name = "MODE")]

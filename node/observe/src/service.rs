@@ -12,7 +12,7 @@ use skep_bpf::{Datapath, DebugLines, Error, ExplainContext, Inspector, OpenConne
 use skep_cni::{Network, WireGuard};
 use skep_netmodel::sleep::Activity;
 use skep_netmodel::{ObjectName, Observed};
-use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -54,6 +54,7 @@ pub struct InspectService {
     traffic: Option<Arc<Traffic>>,
     dns_dir: Option<PathBuf>,
     wireguard: Option<Arc<WireGuard>>,
+    xdp: Option<watch::Receiver<v1::Xdp>>,
     /// One search for connections at a time, because tenants can cause them.
     observing: Arc<Mutex<()>>,
     /// One report of activity at a time.
@@ -100,6 +101,7 @@ impl InspectService {
             traffic: None,
             dns_dir: None,
             wireguard: None,
+            xdp: None,
             observing: Arc::default(),
             polling: Arc::new(Semaphore::new(1)),
         }
@@ -139,6 +141,15 @@ impl InspectService {
     #[must_use]
     pub fn with_wireguard(self, wireguard: Option<Arc<WireGuard>>) -> Self {
         Self { wireguard, ..self }
+    }
+
+    /// Also shows where the XDP program is attached, and why.
+    #[must_use]
+    pub fn with_xdp(self, xdp: watch::Receiver<v1::Xdp>) -> Self {
+        Self {
+            xdp: Some(xdp),
+            ..self
+        }
     }
 
     pub(crate) fn node(&self) -> &str {
@@ -206,6 +217,7 @@ impl InspectService {
             uptime_s: self.started.elapsed().as_secs_f64(),
             programming: Some(self.programming.summary()),
             policy: Some(self.policy.summary()),
+            xdp: self.xdp.as_ref().map(|xdp| xdp.borrow().clone()),
             ..tables
         })
     }

@@ -598,7 +598,6 @@ fn serve_interfaces(datapath: &Datapath, netns: &Netns, interfaces: &[Uplink]) -
         ifindex: interface.index,
         addresses: interface.addresses.clone(),
         gateway_v6: interface.gateway_v6,
-        is_veth: interface.is_veth,
         is_secondary: interface.is_secondary,
         has_containers: interface.has_containers,
     };

@@ -5,6 +5,8 @@ use std::os::fd::AsRawFd as _;
 use skep_guard::Netns;
 
 const SIOCETHTOOL: u64 = 0x8946;
+const ETH_FLAG_TXVLAN: u32 = 1 << 7;
+const ETH_FLAG_RXVLAN: u32 = 1 << 8;
 
 /// An offload. The value is the ethtool command that sets it.
 #[derive(Clone, Copy, Debug)]
@@ -14,6 +16,9 @@ pub enum Offload {
     Checksums = 0x17,
     /// Generic receive offload: `ETHTOOL_SGRO`.
     Gro = 0x2c,
+    /// The device adds and strips VLAN tags: `ETHTOOL_SFLAGS`. This also turns LRO and receive
+    /// hashing off, which a veth does not have.
+    Vlan = 0x26,
 }
 
 /// `struct ifreq`, with `ifr_data` pointing to a `struct ethtool_value`.
@@ -30,7 +35,11 @@ struct Request {
 /// There is no such interface, or its driver refuses.
 pub fn set_offload(netns: &Netns, interface: &str, offload: Offload, on: bool) {
     let set = || {
-        let value = [offload as u32, on.into()];
+        let bits = match offload {
+            Offload::Vlan => ETH_FLAG_TXVLAN | ETH_FLAG_RXVLAN,
+            Offload::Checksums | Offload::Gro => 1,
+        };
+        let value = [offload as u32, if on { bits } else { 0 }];
         let mut request = Request {
             name: [0; 16],
             data: &raw const value,

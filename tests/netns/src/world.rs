@@ -134,7 +134,6 @@ impl World {
                 ifindex,
                 addresses: vec![NODE.into()],
                 gateway_v6: None,
-                is_veth: true,
                 is_secondary: false,
                 has_containers: false,
             }])?)

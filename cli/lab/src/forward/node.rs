@@ -73,6 +73,10 @@ impl Node {
             cluster.sync_interfaces()?;
             let mut model = Model::new(NodeIdentity::default());
             let datapath = cluster.nodes[0].datapath();
+            // A node falls back to tc, which must not be measured in the name of XDP.
+            for device in datapath.xdp_state().devices {
+                ensure!(device.verdict.is_attached(), "XDP is {}", device.verdict);
+            }
             datapath.sync_services([])?;
             apply(&mut model, &datapath, &[service.typed()?])?;
         }

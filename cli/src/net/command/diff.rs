@@ -37,6 +37,7 @@ const SHARED: [Table; 5] = [
             "uptime_s",
             "programming",
             "policy",
+            "xdp",
             "services",
             "endpoints",
             "counters",

@@ -6,7 +6,7 @@ use skep_observe::v1;
 
 use crate::net::output::cell::{count, or_dash};
 use crate::net::output::merge::Row;
-use crate::net::output::text::{Text, table};
+use crate::net::output::text::{Text, printable, table};
 
 // A sum would hide which node drops.
 impl Row for v1::Counter {
@@ -85,6 +85,8 @@ pub(crate) fn status(status: &v1::Status) -> Text {
         );
     }
 
+    out.extend(status.xdp.iter().flat_map(xdp_lines));
+
     let counters = table(
         &["COUNTER", "PACKETS", "BYTES"],
         status.counters.iter().map(counter),
@@ -92,6 +94,28 @@ pub(crate) fn status(status: &v1::Status) -> Text {
     .render(false);
     let _ = writeln!(out, "\n{counters}");
     Text::Plain(out)
+}
+
+/// The mode, and a line for each device.
+fn xdp_lines(xdp: &v1::Xdp) -> Vec<String> {
+    let head = match (xdp.mode.as_str(), xdp.forwarding.as_str()) {
+        // The daemon is starting.
+        ("", _) => return Vec::new(),
+        (mode, "") => format!("XDP {mode}"),
+        (mode, forwarding) => format!("XDP {mode}: {forwarding}"),
+    };
+    let devices = xdp.devices.iter().map(|device| {
+        let above = if device.interfaces == [device.name.as_str()] {
+            String::new()
+        } else {
+            format!(" for {}", device.interfaces.join(", "))
+        };
+        let driver = or_dash(&device.driver);
+        format!("  {} ({driver}){above}: {}", device.name, device.state)
+    });
+
+    let lines = std::iter::once(head).chain(devices);
+    lines.map(|line| printable(&line) + "\n").collect()
 }
 
 pub(crate) fn drops(rows: &[v1::Counter]) -> Text {

@@ -3,9 +3,7 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use skep_abi::{
-    CONFIG, INTERFACES, Ip, NODE_ADDRS, NODE_OWN, NODE_POD, NODE_SECONDARY, XDP_DEVICES, XdpDevice,
-};
+use skep_abi::{CONFIG, INTERFACES, Ip, NODE_ADDRS, NODE_OWN, NODE_POD, NODE_SECONDARY};
 
 use crate::datapath::Datapath;
 use crate::error::Error;
@@ -57,32 +55,12 @@ impl Datapath {
             .take(SECONDARY_MAX)
             .collect();
         outcome = outcome.and(self.replace_addresses(NODE_SECONDARY, &addresses));
-        outcome = outcome.and(self.sync_xdp_devices(&state.interfaces));
 
         // During a migration, interfaces keep the programs of the earlier version.
         if state.migration.is_none() {
             outcome = outcome.and(self.attach_points.attach_uplinks(&self.pins, &state));
         }
         outcome
-    }
-
-    /// Tells the XDP program the interface that each device's frames belong to.
-    fn sync_xdp_devices(&self, interfaces: &[InterfaceSpec]) -> Result<(), Error> {
-        let inspector = self.inspect();
-        let table = &inspector.maps[XDP_DEVICES];
-        let devices: HashSet<_> = interfaces
-            .iter()
-            .filter(|interface| !interface.is_secondary)
-            .map(|interface| XdpDevice {
-                ifindex: interface.ifindex,
-                vlan: 0,
-            })
-            .collect();
-
-        table.retain(|device| devices.contains(device))?;
-        devices
-            .iter()
-            .try_for_each(|device| table.put(device, &device.ifindex))
     }
 
     /// Sets the node's own addresses, which serve node ports.

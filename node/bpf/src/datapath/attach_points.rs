@@ -3,13 +3,17 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use parking_lot::Mutex;
+
 use crate::error::Error;
 use crate::kernel::pin::Pins;
 use crate::loader::load::Programs;
-use crate::loader::xdp::Xdp;
-use crate::loader::{attach, uplink};
+use crate::loader::xdp::plan::XdpPolicy;
+use crate::loader::xdp::verdict::XdpRow;
+use crate::loader::{attach, uplink, xdp};
 
 use crate::datapath::state::State;
+use crate::datapath::xdp::xdp_interfaces;
 
 /// Attach points, except for interfaces that come and go.
 #[derive(Debug)]
@@ -17,7 +21,9 @@ pub(super) struct AttachPoints {
     pub(super) cgroup: PathBuf,
     pub(super) overlay: Option<u32>,
     pub(super) wireguard: Vec<u32>,
-    pub(super) xdp: Xdp,
+    pub(super) xdp_policy: Mutex<XdpPolicy>,
+    /// The outcome of the last [`AttachPoints::attach_xdp`].
+    pub(super) xdp_rows: Mutex<Vec<XdpRow>>,
     /// Whether the datapath only observes, so that nothing is attached.
     pub(super) is_detached: AtomicBool,
 }
@@ -49,12 +55,26 @@ impl AttachPoints {
         if self.is_detached.load(Relaxed) {
             return Ok(());
         }
-        uplink::attach(
-            pins,
-            &state.programs,
-            &state.interfaces,
-            self.xdp,
-            self.overlay.is_some(),
-        )
+        // The XDP program leaves some packets to the tc programs, so these come first.
+        let at_tc = uplink::attach(pins, &state.programs, &state.interfaces);
+        at_tc.and(self.attach_xdp(pins, state))
+    }
+
+    pub(super) fn attach_xdp(&self, pins: &Pins, state: &State) -> Result<(), Error> {
+        if self.is_detached.load(Relaxed) {
+            return Ok(());
+        }
+        let policy = self.xdp_policy.lock().clone();
+        let previous = self.xdp_rows.lock().clone();
+        let interfaces = xdp_interfaces(state);
+
+        let rows = xdp::sync(pins, &state.programs, &policy, &interfaces, &previous)?;
+        *self.xdp_rows.lock() = rows;
+        Ok(())
+    }
+
+    /// Lets the next [`AttachPoints::attach_xdp`] try the drivers again that have failed.
+    pub(super) fn forget_xdp_failures(&self) {
+        self.xdp_rows.lock().retain(|row| !row.verdict.has_failed());
     }
 }

@@ -21,6 +21,7 @@ use crate::loader::load::Programs;
 use crate::loader::migrate::{Migration, TableSet};
 use crate::loader::options::Options;
 use crate::loader::tracepoint::trace_drops;
+use crate::loader::xdp::plan::XdpPolicy;
 
 use crate::datapath::attach_points::AttachPoints;
 use crate::datapath::state::State;
@@ -73,7 +74,14 @@ impl Datapath {
             cgroup: options.cgroup.clone(),
             overlay: overlay.transpose()?,
             wireguard: attach::wireguard_interfaces(),
-            xdp: options.xdp,
+            xdp_policy: Mutex::new(XdpPolicy {
+                mode: options.xdp,
+                drivers: options.xdp_drivers.clone(),
+                has_tunnel: options.overlay.is_some(),
+                // Detaching resets many NICs, so a restart keeps what it finds.
+                is_balancing: attach::has_drivers(&pins)?,
+            }),
+            xdp_rows: Mutex::default(),
             // A datapath that has programs attached keeps them.
             is_detached: (options.starts_detached && pins.links()?.is_empty()).into(),
         };

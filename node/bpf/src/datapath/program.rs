@@ -38,6 +38,7 @@ impl Datapath {
         }
 
         self.attach_points.attach(&self.pins, &state.programs)?;
+        self.attach_points.forget_xdp_failures();
         self.attach_points.attach_uplinks(&self.pins, &state)?;
         let pods: HashSet<u32> = self
             .inspect()

@@ -6,8 +6,8 @@
 use std::io;
 
 use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkDeserializable, NetlinkHeader,
-    NetlinkMessage, NetlinkPayload, NetlinkSerializable,
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkBuffer, NetlinkDeserializable,
+    NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
@@ -32,6 +32,10 @@ impl Netlink {
         Socket::new(protocols::NETLINK_NETFILTER).map(Self)
     }
 
+    pub(crate) fn generic() -> io::Result<Self> {
+        Socket::new(protocols::NETLINK_GENERIC).map(Self)
+    }
+
     /// Sends requests with their flags in one datagram. One of them must ask for an answer.
     pub(crate) fn batch<T>(
         &mut self,
@@ -40,7 +44,7 @@ impl Netlink {
     where
         T: NetlinkSerializable + NetlinkDeserializable,
     {
-        self.exchange::<T>(requests, drop)
+        self.exchange::<T>(requests, drop).map(drop)
     }
 
     /// The number of objects in a dump.
@@ -58,6 +62,15 @@ impl Netlink {
     where
         T: NetlinkSerializable + NetlinkDeserializable,
     {
+        self.ask(request, flags)
+    }
+
+    /// As [`Netlink::call`], for a reply of another type.
+    pub(crate) fn ask<T: NetlinkDeserializable>(
+        &mut self,
+        request: impl NetlinkSerializable,
+        flags: u16,
+    ) -> io::Result<Option<T>> {
         let mut found = None;
         self.exchange([(request, flags | NLM_F_ACK)], |reply| found = Some(reply))?;
         found.transpose()
@@ -68,8 +81,18 @@ impl Netlink {
     pub(crate) fn dump<T: NetlinkDeserializable>(
         &mut self,
         request: impl NetlinkSerializable,
-        mut visit: impl FnMut(T),
+        visit: impl FnMut(T),
     ) -> io::Result<()> {
+        self.dump_checked(request, visit).map(drop)
+    }
+
+    /// As [`Netlink::dump`]. Returns `false` if objects have changed meanwhile, so that others may
+    /// be missing.
+    pub(crate) fn dump_checked<T: NetlinkDeserializable>(
+        &mut self,
+        request: impl NetlinkSerializable,
+        mut visit: impl FnMut(T),
+    ) -> io::Result<bool> {
         self.exchange([(request, NLM_F_DUMP)], |reply| match reply {
             Ok(object) => visit(object),
             Err(error) => {
@@ -78,11 +101,12 @@ impl Netlink {
         })
     }
 
+    /// Returns `false` if the kernel has marked a reply as part of an interrupted dump.
     fn exchange<T: NetlinkDeserializable>(
         &mut self,
         requests: impl IntoIterator<Item = (impl NetlinkSerializable, u16)>,
         mut visit: impl FnMut(io::Result<T>),
-    ) -> io::Result<()> {
+    ) -> io::Result<bool> {
         let mut buffer = Vec::with_capacity(DATAGRAM_LEN_MAX);
         for (request, flags) in requests {
             let mut message = NetlinkMessage::new(
@@ -97,21 +121,24 @@ impl Netlink {
         }
 
         self.0.send(&buffer, 0)?;
+        let mut is_consistent = true;
         loop {
             buffer.clear();
             self.0.recv(&mut buffer, 0)?;
             let mut rest = buffer.as_slice();
             while !rest.is_empty() {
-                let len = NetlinkBuffer::new_checked(rest)
-                    .map_err(io::Error::other)?
-                    .length() as usize;
+                let header = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
+                let len = header.length() as usize;
+                is_consistent &= header.flags() & NLM_F_DUMP_INTR == 0;
                 match NetlinkMessage::deserialize(rest).map(|reply| reply.payload) {
                     Ok(NetlinkPayload::InnerMessage(reply)) => visit(Ok(reply)),
                     Ok(NetlinkPayload::Error(error)) if error.code.is_some() => {
                         return Err(error.to_io());
                     }
                     // An error message without a code is an acknowledgment.
-                    Ok(NetlinkPayload::Error(_) | NetlinkPayload::Done(_)) => return Ok(()),
+                    Ok(NetlinkPayload::Error(_) | NetlinkPayload::Done(_)) => {
+                        return Ok(is_consistent);
+                    }
                     Ok(_) => {}
                     Err(error) => visit(Err(io::Error::other(error))),
                 }

@@ -14,6 +14,7 @@ use crate::kernel::clsact::{Clsact, Filter};
 use crate::kernel::interface::{interface_index, interface_name};
 use crate::kernel::pin::Pins;
 use crate::kernel::sys::{self, TCX_EGRESS, TCX_INGRESS};
+use crate::kernel::virtio::with_detachable_mtu;
 use crate::loader::load::Programs;
 
 /// Programs at the node's cgroup, with their `bpf_attach_type`.
@@ -136,29 +137,25 @@ pub(crate) fn attach_l3_uplink(
         .or_else(|error| detach_all().and(Err(error)))
 }
 
-/// Detaches the programs of external interfaces for which `is_kept` is false.
+/// Detaches the tc programs of external interfaces for which `is_kept` is false.
 pub(crate) fn retain_uplinks(pins: &Pins, is_kept: impl Fn(u32) -> bool) -> Result<(), Error> {
-    for name in pins.links()? {
-        if find_uplink(&name).is_some_and(|(ifindex, ..)| !is_kept(ifindex)) {
-            detach(pins, &name)?;
-        }
-    }
-    Ok(())
+    retain(pins, &AT_L3_UPLINK, is_kept)
 }
 
-/// Attaches the XDP program to an interface.
+/// Attaches the XDP program to a device.
 pub(crate) fn attach_driver(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
-    attach_interface(pins, programs, &IN_DRIVER, ifindex).map_err(|error| match error {
-        Error::Sys { source, .. } => Error::Xdp { ifindex, source },
-        other => other,
-    })
+    attach_interface(pins, programs, &IN_DRIVER, ifindex)
 }
 
-/// Detaches the XDP program from an interface.
-pub(crate) fn detach_driver(pins: &Pins, ifindex: u32) -> Result<(), Error> {
-    IN_DRIVER
-        .iter()
-        .try_for_each(|(prefix, _, _)| detach(pins, &format!("{prefix}{ifindex}")))
+/// Detaches the XDP program from the devices for which `is_kept` is false.
+pub(crate) fn retain_drivers(pins: &Pins, is_kept: impl Fn(u32) -> bool) -> Result<(), Error> {
+    retain(pins, &IN_DRIVER, is_kept)
+}
+
+/// Whether any device has the XDP program, of any version.
+pub(crate) fn has_drivers(pins: &Pins) -> Result<bool, Error> {
+    let names = pins.links()?;
+    Ok(names.iter().any(|name| find(&IN_DRIVER, name).is_some()))
 }
 
 /// Attaches the programs of the tunnel's device, or detaches them if `ifindex` is `None`.
@@ -244,8 +241,15 @@ pub(crate) fn ensure_foreign_pod(
 
 /// Detaches the programs of another CNI's pods for which `is_kept` is false.
 pub(crate) fn retain_foreign_pods(pins: &Pins, is_kept: impl Fn(u32) -> bool) -> Result<(), Error> {
-    let is_stale =
-        |name: &&String| find(&AT_FOREIGN_POD, name).is_some_and(|(ifindex, ..)| !is_kept(ifindex));
+    retain(pins, &AT_FOREIGN_POD, is_kept)
+}
+
+fn retain(
+    pins: &Pins,
+    all: &[(&str, &'static str, u32)],
+    is_kept: impl Fn(u32) -> bool,
+) -> Result<(), Error> {
+    let is_stale = |name: &&String| find(all, name).is_some_and(|(ifindex, ..)| !is_kept(ifindex));
     pins.links()?
         .iter()
         .filter(is_stale)
@@ -310,11 +314,6 @@ pub(crate) fn find(
     })
 }
 
-/// As [`find`], for external interfaces.
-fn find_uplink(name: &str) -> Option<(u32, &'static str, u32)> {
-    find(&AT_L3_UPLINK, name).or_else(|| find(&IN_DRIVER, name))
-}
-
 /// Replaces the programs of all interfaces that an earlier daemon attached. Removes the pins of
 /// interfaces that no longer exist.
 pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error> {
@@ -325,10 +324,11 @@ pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error>
             &AT_WIREGUARD,
             &AT_WAIT,
             &AT_FOREIGN_POD,
+            &AT_L3_UPLINK,
+            &IN_DRIVER,
         ]
         .iter()
-        .find_map(|all| find(all, &name))
-        .or_else(|| find_uplink(&name));
+        .find_map(|all| find(all, &name));
 
         // The pins of the cgroup and the tunnel are replaced by their own functions.
         let Some((ifindex, program, attach_type)) = known else {
@@ -336,6 +336,11 @@ pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error>
         };
         let target = Target::interface(ifindex, attach_type);
         let is_replaced = match programs.find(program) {
+            // A driver may refuse the new program, as virtio-net does after its MTU was raised. The
+            // tc programs then take over, and the next sync reports why.
+            Some(program) if attach_type == XDP => {
+                replace(pins, &name, program.as_fd(), &target).unwrap_or(false)
+            }
             Some(program) => replace(pins, &name, program.as_fd(), &target)?,
             // Only a service proxy loads the programs for the pods of another CNI.
             None => false,
@@ -544,12 +549,21 @@ pub(crate) fn detach(pins: &Pins, name: &str) -> Result<(), Error> {
         (Some(filter), Some(clsact)) => clsact.detach(filter),
         (Some(filter), None) => Clsact::open().and_then(|clsact| clsact.detach(filter)),
         (None, _) => sys::open_pin(&path)
-            .and_then(|link| link.map_or(Ok(()), |link| sys::link_detach(link.as_fd()))),
+            .and_then(|link| link.map_or(Ok(()), |link| detach_link(link.as_fd()))),
     };
     match detached.and_then(|()| fs::remove_file(&path)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(error).context(|| format!("detach {}", path.display()))
         }
         _ => Ok(()),
+    }
+}
+
+fn detach_link(link: BorrowedFd<'_>) -> io::Result<()> {
+    let info: sys::LinkInfo = sys::info(link)?;
+    if info.kind == LINK_XDP {
+        with_detachable_mtu(info.target as u32, info.prog_id, || sys::link_detach(link))
+    } else {
+        sys::link_detach(link)
     }
 }

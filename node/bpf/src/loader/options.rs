@@ -12,7 +12,7 @@ use skep_abi::{
 };
 
 use crate::kernel::pin::is_fixed;
-use crate::loader::xdp::Xdp;
+use crate::loader::xdp_mode::{XDP_DRIVERS, Xdp};
 
 /// Settings of a node's datapath.
 #[derive(Clone, Debug)]
@@ -51,6 +51,8 @@ pub struct Options {
     pub tunnel_bypass: bool,
     /// XDP forwarding mode.
     pub xdp: Xdp,
+    /// The drivers at which [`Xdp::Auto`] attaches, as `ethtool -i` names them.
+    pub xdp_drivers: Vec<String>,
     /// Node ports.
     pub node_ports: RangeInclusive<u16>,
     /// Sizes of new maps. Adopted maps keep theirs, and most of them grow when they are full.
@@ -227,6 +229,7 @@ impl Options {
             traffic_accounting: true,
             tunnel_bypass: true,
             xdp: Xdp::default(),
+            xdp_drivers: XDP_DRIVERS.map(str::to_owned).into(),
             node_ports: 30_000..=32_767,
             sizes: Sizes::default(),
             timeouts: Timeouts::default(),

@@ -9,7 +9,6 @@ use crate::kernel::interface::{interface_name, l3_interfaces};
 use crate::kernel::pin::Pins;
 use crate::loader::attach;
 use crate::loader::load::Programs;
-use crate::loader::xdp::Xdp;
 
 /// An external interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,32 +20,25 @@ pub struct InterfaceSpec {
     pub addresses: Vec<IpAddr>,
     /// Next hop of its IPv6 default route.
     pub gateway_v6: Option<Ipv6Addr>,
-    /// Whether the interface is one end of a veth pair.
-    pub is_veth: bool,
     /// Whether it has no node ports and no host firewall.
     pub is_secondary: bool,
     /// Whether it is a bridge whose ports are all veths.
     pub has_containers: bool,
 }
 
-/// Attaches the programs of all interfaces. Continues after an error, and returns the first.
+/// Attaches the tc programs of all interfaces. Continues after an error, and returns the first.
 pub(crate) fn attach(
     pins: &Pins,
     programs: &Programs,
     interfaces: &[InterfaceSpec],
-    xdp: Xdp,
-    tunnel: bool,
 ) -> Result<(), Error> {
     let l3_interfaces = l3_interfaces()?;
     let attach = |interface: &InterfaceSpec| {
-        // XDP needs a link-layer header.
         if l3_interfaces.contains(&interface.ifindex) {
-            return attach::attach_l3_uplink(pins, programs, interface.ifindex);
+            attach::attach_l3_uplink(pins, programs, interface.ifindex)
+        } else {
+            attach::attach_uplink(pins, programs, interface.ifindex)
         }
-        attach::attach_uplink(pins, programs, interface.ifindex)?;
-
-        // The XDP program leaves some packets to the tc programs, so these come first.
-        sync_driver(pins, programs, interface, xdp, tunnel)
     };
     interfaces
         .iter()
@@ -64,37 +56,6 @@ pub(crate) fn tolerate(interface: &InterfaceSpec, outcome: Result<(), Error>) ->
                 interface,
                 error,
                 "failed to set up interface; pod traffic is not masqueraded there"
-            );
-            Ok(())
-        }
-        outcome => outcome,
-    }
-}
-
-/// Attaches or detaches the XDP program, according to the mode.
-fn sync_driver(
-    pins: &Pins,
-    programs: &Programs,
-    interface: &InterfaceSpec,
-    xdp: Xdp,
-    tunnel: bool,
-) -> Result<(), Error> {
-    let wanted = match xdp {
-        Xdp::Off => false,
-        // On a veth, XDP would disable the offloads of the peer.
-        Xdp::Auto => !interface.is_veth && !tunnel,
-        Xdp::Native => true,
-    };
-
-    if !wanted || interface.is_secondary {
-        return attach::detach_driver(pins, interface.ifindex);
-    }
-    match attach::attach_driver(pins, programs, interface.ifindex) {
-        Err(error) if xdp == Xdp::Auto => {
-            tracing::info!(
-                ifindex = interface.ifindex,
-                %error,
-                "driver does not support XDP; falling back to tc"
             );
             Ok(())
         }

@@ -7,12 +7,14 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
-use skep_abi::{BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, Svc};
+use skep_abi::{
+    BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, SCOPE_EXTERNAL, Svc, SvcFlags, SvcKey,
+};
 use skep_netmodel::{BackendState, Change, Edit, ServiceSpec};
 
 use super::copies::Copies;
 use super::slots::{Scale, Slots, Weights};
-use super::{encode_row, is_swept};
+use super::{ServiceEntry, encode_row, is_swept};
 use crate::balancing::TableKind;
 use crate::{Full, Plan, Range, Ranges, Tables};
 
@@ -105,9 +107,26 @@ impl Tables {
         let Some(entry) = self.services.get(name) else {
             return HashSet::new();
         };
+        self.addresses_of(name, entry).collect()
+    }
+
+    /// The addresses of the backends that serve a node port, an external IP or a load balancer's
+    /// address for clients outside the cluster. An address may repeat.
+    pub fn external_backends(&self) -> impl Iterator<Item = Ip> {
+        let is_external = |(key, frontend): &(SvcKey, Svc)| {
+            let kinds = SvcFlags::NODE_PORT | SvcFlags::EXTERNAL;
+            key.scope == SCOPE_EXTERNAL && frontend.flags.intersects(kinds)
+        };
+        self.services
+            .iter()
+            .filter(move |(_, entry)| entry.frontends.iter().any(is_external))
+            .flat_map(|(name, entry)| self.addresses_of(name, entry))
+    }
+
+    fn addresses_of<'a>(&'a self, name: &str, entry: &'a ServiceEntry) -> impl Iterator<Item = Ip> {
         let edited = self.lists.by_name.get(name);
         let rows = edited.map_or(&*entry.rows, |list| &list.rows);
-        rows.iter().map(|row| row.addr).collect()
+        rows.iter().map(|row| row.addr)
     }
 
     /// The number of edits that have been planned.

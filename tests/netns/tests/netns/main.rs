@@ -64,3 +64,4 @@ mod udp_moves;
 mod udp_peers;
 mod upstream;
 mod xdp;
+mod xdp_attachment;

@@ -73,7 +73,6 @@ fn interface(name: &str, address: Ipv4Addr) -> InterfaceSpec {
         ifindex,
         addresses,
         gateway_v6: None,
-        is_veth: true,
         is_secondary: address != NODE,
         has_containers: false,
     }

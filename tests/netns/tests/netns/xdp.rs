@@ -7,7 +7,6 @@ use std::os::fd::IntoRawFd as _;
 
 use skep_abi::Metric;
 use skep_bpf::Xdp;
-use skep_cni::Uplink;
 use skep_netmodel::{Backend, Protocol, RoutingMode};
 use skep_netns::{
     Cluster, INTERFACE, OUTSIDE, Offload, POD_PORT, Setup, ask, backend, call_at, datagrams_at,
@@ -212,46 +211,6 @@ fn flows_survive_a_change_of_xdp_mode() {
         there_and_back(&mut stream, 100_000);
         assert_eq!(ask(&socket).unwrap().0, cluster.pod(1, 0).name);
     }
-}
-
-#[test]
-fn auto_mode_attaches_xdp_if_the_driver_supports_it() {
-    let cluster = Cluster::new(&Setup {
-        nodes: 1,
-        pods: 0,
-        ..Setup::default()
-    });
-    let node = &cluster.nodes[0];
-    node.netns
-        .ip(&["link", "add", "bridge", "type", "bridge"])
-        .unwrap();
-    let serve = |name: &str, is_veth| {
-        let index = node
-            .netns
-            .enter(|| nix::net::if_::if_nametoindex(name).unwrap())
-            .unwrap();
-        node.serve_interfaces(&[Uplink {
-            name: name.to_owned(),
-            index,
-            addresses: Vec::new(),
-            gateway_v6: None,
-            is_veth,
-            is_secondary: false,
-            has_containers: false,
-        }])
-        .unwrap();
-        let programs = node.datapath().inspect().programs().unwrap();
-        programs
-            .iter()
-            .filter(|row| row.ifindex == Some(index))
-            .map(|row| row.attach.replace("clsact", "tcx"))
-            .collect::<Vec<_>>()
-    };
-    let at_tcx = ["tcx egress", "tcx ingress"];
-    assert_eq!(serve(INTERFACE, true), at_tcx);
-    // The driver of a veth supports XDP, that of a bridge does not.
-    assert_eq!(serve(INTERFACE, false), [&at_tcx[..], &["xdp"]].concat());
-    assert_eq!(serve("bridge", false), at_tcx);
 }
 
 /// The XDP program makes the same packets as the tc program, except for MAC addresses, which the
