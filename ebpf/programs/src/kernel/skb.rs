@@ -86,6 +86,8 @@ impl Skb {
         tc_index,
         /// The mark.
         mark,
+        /// The class for queueing disciplines.
+        priority,
         /// Whether the kernel has taken a VLAN tag off the frame.
         vlan_present,
         /// That tag.

@@ -97,7 +97,8 @@ pub fn note_sent(skb: Skb, cx: &Context) {
     let is_unchanged = is_plain_outer(&cx.ip)
         && cx.ip.src == *own_address(config, cx.ip.v4)
         && cx.flow.tuple.src_port == port
-        && skb.mark() == 0;
+        && skb.mark() == 0
+        && skb.priority() == 0;
     if !is_unchanged || is_secondary(skb.ifindex()) {
         return;
     }

@@ -229,7 +229,12 @@ fn add_rule(node: &Member, hook: &str, action: &str) {
 fn packets_that_the_host_changes_or_encrypts_keep_to_the_device() {
     let cluster = cluster(false);
     let node = &cluster.nodes[0];
-    for action in ["ip dscp set 10", "meta mark set 7", "masquerade to :2000"] {
+    for action in [
+        "ip dscp set 10",
+        "meta mark set 7",
+        "meta priority set 1:5",
+        "masquerade to :2000",
+    ] {
         add_rule(node, "postrouting", action);
         cluster.sync_interfaces().unwrap();
         let socket = socket(&cluster, 0);
