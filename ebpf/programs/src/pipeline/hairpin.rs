@@ -11,13 +11,14 @@ use skep_logic::{ETH_LEN, PacketMut as _, copy, has_partial_checksum, set_hops};
 use crate::context::{Context, Destination};
 use crate::kernel::fib::ANY_LEN;
 use crate::kernel::frame::Frame;
+use crate::kernel::jiffies;
 use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::tunnel::tunnel_port;
 use crate::nexthop::{DSR_HOPS, find_via};
 use crate::observe::event::note_decision;
 use crate::pipeline::classify;
 use crate::step::{Step, Stop};
-use crate::table::burst::{find_burst, store_burst};
+use crate::table::burst::burst_row;
 use crate::table::hop::{Class, Hop, find_hop, has_uniform_routes, store_hop};
 
 const NEIGHBOR_BITS: u32 = 12;
@@ -181,4 +182,36 @@ fn needs_confirmation(next_hop: &Ip, now: u32) -> bool {
 fn neighbor_row(addr: &Ip, salt: u32) -> u32 {
     let [_, network, _, host] = addr.words();
     (u32::from_be(host ^ network) ^ salt).wrapping_mul(0x9e37_79b1) >> (u32::BITS - NEIGHBOR_BITS)
+}
+
+/// Stores the connection and `cx.macs` of a frame of `len` bytes, which is not translated yet.
+#[inline(always)]
+fn store_burst(cx: &mut Context, len: u32) {
+    let burst = &mut cx.bursts[burst_row(&cx.flow.tuple)];
+    burst.jiffies = jiffies();
+    burst.key.set(&cx.flow.tuple);
+    copy(&mut burst.entry, &cx.conn.entry);
+    burst.now = cx.now;
+    burst.flow_info = cx.ip.flow_info();
+    burst.len_max = len;
+    copy(&mut burst.macs, &cx.macs);
+}
+
+/// Sets `cx.conn`, `cx.now` and `cx.macs` for a frame of `len` bytes. If it returns `false`, they
+/// may hold anything.
+#[inline(always)]
+fn find_burst(cx: &mut Context, len: u32) -> bool {
+    let burst = &cx.bursts[burst_row(&cx.flow.tuple)];
+    let is_found = burst.key == cx.flow.tuple
+        && burst.jiffies == jiffies()
+        && burst.flow_info == cx.ip.flow_info()
+        && len <= burst.len_max;
+    if !is_found {
+        return false;
+    }
+
+    copy(&mut cx.conn.entry, &burst.entry);
+    copy(&mut cx.macs, &burst.macs);
+    cx.now = burst.now;
+    cx.conn.reread()
 }

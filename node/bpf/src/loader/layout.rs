@@ -286,10 +286,14 @@ mod tests {
         "EMPTY_STATS",
         "FRAGMENT_COPY",
         "FRAGMENT_QUEUE",
+        "HANDOVERS",
+        "HOPS",
         "SNAPSHOT",
         "UDP_TRACES",
         "WAITING_COPY",
         "WAITING_RATES",
+        "XDP_INTERFACE",
+        "XDP_NEIGHBORS",
     ];
 
     #[test]
