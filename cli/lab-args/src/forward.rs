@@ -28,7 +28,7 @@ pub struct Forward {
     /// IP families to measure, one after the other [default: both].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
     pub families: Vec<Family>,
-    /// Loads to measure [default: all]. Handshakes are always measured, because they open the flows.
+    /// Loads to measure [default: all]. Handshakes are always measured, since they open the flows.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
     pub loads: Vec<ForwardLoad>,
     /// Open TCP connections of each implementation.

@@ -141,8 +141,8 @@ impl Peers {
         std::mem::take(&mut self.tally)
     }
 
-    /// Delivers a frame of the balancer, and queues a backend's answer. Protocols other than TCP are
-    /// ignored. `is_partial` says that the balancer has left the TCP checksum to its device.
+    /// Delivers a frame of the balancer, and queues a backend's answer. Protocols other than TCP
+    /// are ignored. `is_partial` says that the balancer has left the TCP checksum to its device.
     ///
     /// # Errors
     /// The frame is damaged or misdirected.

@@ -1,7 +1,8 @@
 //! `skep bench forward`: the CPU time of a node that balances traffic from outside to backends on
 //! another node (ADR 380).
 //!
-//! Each subject is one node. Its clients and backends are frames that this thread writes and checks.
+//! Each subject is one node. Its clients and backends are frames that this thread writes and
+//! checks.
 
 mod node;
 mod traffic;

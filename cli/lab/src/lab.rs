@@ -424,7 +424,8 @@ impl<'a> Lab<'a> {
     }
 }
 
-/// Serves the catalog several times on the first node, unless that takes long, and then on the other.
+/// Serves the catalog several times on the first node, unless that takes long, and then on the
+/// other.
 fn program(
     site: &mut Site,
     subject: Subject,

@@ -226,7 +226,8 @@ impl Plan {
              rules are written once a second, as kube-proxy does by default.",
             "The client runs on the first CPU and the servers on the last. CPU time is that of \
              the whole machine. Daemons are stopped while it is not their turn. Their nodes \
-             masquerade pods' packets to other networks, as a CNI plugin does, so they have conntrack.",
+             masquerade pods' packets to other networks, as a CNI plugin does, so they have \
+             conntrack.",
             "The first subject has two turns in each round. If they differ by a third, the \
              measurement is dropped for all subjects.",
         ]

@@ -36,7 +36,8 @@ pub(crate) fn synproxy(address: IpAddr) -> Vec<Batch> {
     ]
 }
 
-/// Masquerades pods' IPv4 packets to other networks, as most CNI plugins do. This turns conntrack on.
+/// Masquerades pods' IPv4 packets to other networks, as most CNI plugins do. This turns conntrack
+/// on.
 pub(crate) fn masquerade_pods() -> Batch {
     let pods = Family::Ipv4.cluster_cidr();
     let table = format!(

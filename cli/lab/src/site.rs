@@ -172,8 +172,8 @@ impl Site {
         programmed
     }
 
-    /// Gives the other node the catalog of [`Site::program`]. In a cluster, a packet meets the rules
-    /// and the connection tracking of both nodes.
+    /// Gives the other node the catalog of [`Site::program`]. In a cluster, a packet meets the
+    /// rules and the connection tracking of both nodes.
     pub(crate) fn program_other_node(
         &mut self,
         catalog: &Catalog,

@@ -104,8 +104,8 @@ impl Traffic {
         Ok(vec![time])
     }
 
-    /// Starts a flood. When it has as many SYNs as there are connections, real clients connect, with
-    /// as many SYNs again before their last ACK. Then some earlier connections are used.
+    /// Starts a flood. When it has as many SYNs as there are connections, real clients connect,
+    /// with as many SYNs again before their last ACK. Then some earlier connections are used.
     pub(super) fn connect_in_flood(&mut self) -> Result<Vec<Measurement>> {
         let clients = self.flows..self.flows + FLOOD_CLIENTS;
         self.send_syns(self.flows)?;
@@ -184,8 +184,8 @@ impl Traffic {
         })
     }
 
-    /// Sends the frames that a side has queued, and delivers what the node sends. Returns the node's
-    /// time in nanoseconds.
+    /// Sends the frames that a side has queued, and delivers what the node sends. Returns the
+    /// node's time in nanoseconds.
     fn transmit(&mut self, side: Side) -> Result<f64> {
         let batches = self.peers.take_frames(side);
         if batches.is_empty() {

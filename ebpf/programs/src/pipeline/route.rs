@@ -89,9 +89,9 @@ fn prepare_as_linux(cx: &mut Context, ifindex: u32, len: u16) {
 /// Whether the hop cache is for this packet: a pod's, to another node or its pods.
 #[inline(always)]
 fn may_share_hop(cx: &Context) -> bool {
+    // Only packets with ports, because an ICMP error is routed by the packet that it quotes.
     cx.is_from_pod()
         && cx.remote.intersects(RemoteFlags::PODS | RemoteFlags::NODE)
-        // An ICMP error is routed by the packet that it quotes.
         && cx.flow.transport == Transport::Ports
         && !cx.is_on(ConfigFlags::CUSTOM_ROUTING)
 }

@@ -138,11 +138,11 @@ fn may_bypass_receiver(skb: Skb, cx: &mut Context) -> bool {
     };
     // Another namespace may have set the field.
     skb.clear_sample();
+    // With custom routing, rules for the inner packet may select by the device.
     let is_for_device = cx.flow.transport == Transport::Ports
         && cx.ip.dst == *own_address(config, cx.ip.v4)
         && skb.is_for_this_host()
         && !skb.is_vlan_tagged()
-        // Rules for the inner packet may select by the device.
         && !cx.is_on(ConfigFlags::CUSTOM_ROUTING);
     if !is_for_device {
         return false;
@@ -175,10 +175,10 @@ fn read_inner(skb: Skb, cx: &mut Context) -> bool {
     };
     let len = skb.len().wrapping_sub(tunnel_len(over_v4) as u32);
     let inner = &mut cx.inner_ip;
+    // A packet without hops left goes to the host stack, which reports it.
     inner.read(&frame) == Ok(true)
         && may_encapsulate(&frame, inner, len, false, over_v4)
         && (inner.proto != PROTO_TCP || len <= TCP_LEN_MAX)
-        // The host stack reports an expired packet.
         && inner.hops() > 1
 }
 

@@ -198,8 +198,8 @@ fn find_obstacle(
     }
 }
 
-/// A driver may reset its NIC before it fails. That is a change of the device, so a retry after each
-/// change would never end.
+/// A driver may reset its NIC before it fails. That is a change of the device, so a retry after
+/// each change would never end.
 fn find_failure(previous: &[XdpRow], device: &Device) -> Option<XdpObstacle> {
     let is_unchanged = |row: &&XdpRow| (row.ifindex, row.mtu) == (device.ifindex, device.mtu);
     match &previous.iter().find(is_unchanged)?.verdict {
