@@ -232,7 +232,7 @@ fn packets_that_the_host_changes_or_encrypts_keep_to_the_device() {
     for action in [
         "ip dscp set 10",
         "meta mark set 7",
-        "meta priority set 1:5",
+        "meta priority set 5",
         "masquerade to :2000",
     ] {
         add_rule(node, "postrouting", action);
