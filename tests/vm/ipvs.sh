@@ -215,9 +215,10 @@ guest "ipvsadm -Ln"
 has_server 10.96.0.80:80
 has_address 10.96.0.80
 has_server 192.0.2.99:6443
-fails has_server 10.96.0.82:80
-fails has_server $node:30082
-fails has_address 10.96.0.82
+# The takeover has tried this Service, and IPVS keeps a closed connection for two minutes.
+eventually fails has_server 10.96.0.82:80
+eventually fails has_server $node:30082
+eventually fails has_address 10.96.0.82
 guest "! ipvsadm -Ln | grep -E 'Masq +[1-9]'"
 answers 10.96.0.82
 answers "[fd00:96::80]"
