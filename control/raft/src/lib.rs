@@ -21,6 +21,7 @@
 
 #![forbid(unsafe_code)]
 
+mod ballast;
 mod config;
 mod db;
 mod election;

@@ -17,6 +17,7 @@ use tokio::sync::{RwLock, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::ballast::Ballast;
 use crate::config::raft_config;
 use crate::db::{self, Db, blocking};
 use crate::election::{self, Contact};
@@ -94,6 +95,7 @@ async fn open_member(options: &Options) -> Result<(Arc<Running>, Closing), OpenE
             options.reserve_bytes,
             options.quota_bytes,
         )),
+        ballast: Ballast::of(options),
         peers: options.peers.clone(),
         timing: options.timing.clone(),
         contact: Contact::new(),
@@ -127,6 +129,7 @@ async fn open_member(options: &Options) -> Result<(Arc<Running>, Closing), OpenE
 pub(crate) fn open_database(options: &Options) -> Result<Opened, OpenError> {
     let dir = &options.dir;
     create_directory(dir)?;
+    Ballast::of(options).adjust();
     let failed = |source: io::Error| disk_error(dir, &source);
     let (db, closed) = Db::open(dir, &dir.join("db"))?;
     check_identity(&db, dir, options.node_id)?;

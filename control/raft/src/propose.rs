@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use futures::stream::{FuturesUnordered, StreamExt};
-use skep_store::{StoreError, Txn};
+use skep_store::{StoreError, Txn, Urgency};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -102,7 +102,11 @@ fn group(running: &Running, proposals: impl Iterator<Item = Proposal>) -> Vec<Ve
         let size: usize = proposal.txns.iter().map(Txn::bytes).sum();
         let grows = proposal.txns.iter().any(Txn::puts);
         let wanted = if grows {
-            SpaceUse::Grow((bytes + size) as u64)
+            let urgency = proposal
+                .txns
+                .first()
+                .map_or(Urgency::Ordinary, Txn::urgency);
+            SpaceUse::Grow((bytes + size) as u64, urgency)
         } else {
             SpaceUse::Free
         };

@@ -6,7 +6,8 @@ use futures::future::{BoxFuture, FutureExt};
 use openraft::async_runtime::WatchReceiver as _;
 use rocksdb::IteratorMode;
 use skep_store::{
-    Header, Lease, LeaseOp, LeaseState, Member, Replica, ReplicaStatus, Revision, StoreError, Visit,
+    Header, Lease, LeaseOp, LeaseState, Member, Replica, ReplicaStatus, Revision, StoreError,
+    Urgency, Visit,
 };
 
 use crate::Store;
@@ -102,7 +103,10 @@ impl Replica for Store {
                 size_bytes,
                 used_bytes,
                 quota_bytes: running.space.quota_bytes,
-                no_space: running.space.check(SpaceUse::Grow(0)).err(),
+                no_space: running
+                    .space
+                    .check(SpaceUse::Grow(0, Urgency::Ordinary))
+                    .err(),
                 members: membership
                     .nodes()
                     .map(|(id, node)| Member {

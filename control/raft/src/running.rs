@@ -8,13 +8,14 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use serde::de::DeserializeOwned;
 use skep_clock::InstantExt as _;
-use skep_store::{LeaseOp, StoreError};
+use skep_store::{LeaseOp, StoreError, Urgency};
 use tokio::sync::{RwLock, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::NodeId;
+use crate::ballast::Ballast;
 use crate::config::{Command, Config, Metrics, Payload, Response, Timing};
 use crate::election::Contact;
 use crate::forward::Forwarded;
@@ -43,6 +44,7 @@ pub(crate) struct Running {
     pub(crate) raft: Raft,
     pub(crate) state: Arc<State>,
     pub(crate) space: Arc<Space>,
+    pub(crate) ballast: Ballast,
     pub(crate) peers: Option<Peers>,
     pub(crate) timing: Timing,
     pub(crate) contact: Contact,
@@ -210,7 +212,7 @@ impl Running {
             Order::Write(command) => {
                 let wanted = match command {
                     Command::Lease(LeaseOp::Grant { .. }) => {
-                        SpaceUse::Grow(size_of::<LeaseOp>() as u64)
+                        SpaceUse::Grow(size_of::<LeaseOp>() as u64, Urgency::Ordinary)
                     }
                     _ => SpaceUse::Free,
                 };

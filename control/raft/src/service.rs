@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
-use skep_store::StoreError;
+use skep_store::{StoreError, Urgency};
 use tokio::sync::Mutex;
 
 use crate::config::{Config, LogId, Snapshot};
@@ -146,7 +146,7 @@ impl Service {
             }
         };
         if chunk.offset == current.len && !chunk.data.is_empty() {
-            let wanted = SpaceUse::Grow(chunk.data.len() as u64);
+            let wanted = SpaceUse::Grow(chunk.data.len() as u64, Urgency::Ordinary);
             self.running.space.check(wanted).map_err(failed)?;
             let file = current.file.try_clone().map_err(failed)?;
             let offset = chunk.offset;

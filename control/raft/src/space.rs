@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use nix::sys::statvfs::statvfs;
-use skep_store::StoreError;
+use skep_store::{StoreError, Urgency};
 
+use crate::ballast::BALLAST_FILE;
 use crate::store::TXN_BYTES_MAX;
 
 /// Keeps enough space free for the database itself: memtables and a compaction. A snapshot may use
@@ -23,7 +24,7 @@ pub(crate) struct Space {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SpaceUse {
     /// The write needs this many bytes permanently.
-    Grow(u64),
+    Grow(u64, Urgency),
     /// The write frees space, and may use the reserve.
     Free,
 }
@@ -58,14 +59,20 @@ impl Space {
 
     /// Whether the disk is so full that the largest writes are rejected.
     pub(crate) fn is_disk_short(&self) -> bool {
-        self.free_bytes() < self.needed_bytes(SpaceUse::Grow(TXN_BYTES_MAX as u64))
+        self.free_bytes()
+            < self.needed_bytes(SpaceUse::Grow(TXN_BYTES_MAX as u64, Urgency::Ordinary))
     }
 
     /// Like [`Space::check`], for many writes that share one free space query.
     pub(crate) fn check_with(&self, wanted: SpaceUse, bytes_free: u64) -> Result<(), StoreError> {
-        if let (SpaceUse::Grow(more), 1..) = (wanted, self.quota_bytes) {
+        if let (SpaceUse::Grow(more, urgency), 1..) = (wanted, self.quota_bytes) {
+            let excess = match urgency {
+                Urgency::Ordinary => 0,
+                Urgency::System => self.quota_bytes / 8,
+                Urgency::Vital => self.quota_bytes / 4,
+            };
             let bytes = self.used_bytes.load(Ordering::Relaxed).saturating_add(more);
-            if bytes > self.quota_bytes {
+            if bytes > self.quota_bytes.saturating_add(excess) {
                 let reason = format!("{bytes} bytes of data, quota is {}", self.quota_bytes);
                 return Err(StoreError::QuotaExceeded { reason });
             }
@@ -82,12 +89,15 @@ impl Space {
     }
 
     fn needed_bytes(&self, wanted: SpaceUse) -> u64 {
-        match wanted {
-            // The log and the state each write the data twice: to the write-ahead log, and later to
-            // a table.
-            SpaceUse::Grow(bytes) => self.reserve_bytes.saturating_add(bytes.saturating_mul(4)),
-            SpaceUse::Free => self.reserve_bytes / 4,
-        }
+        let (bytes, divisor) = match wanted {
+            SpaceUse::Grow(bytes, Urgency::Ordinary) => (bytes, 1),
+            SpaceUse::Grow(bytes, Urgency::System) => (bytes, 2),
+            SpaceUse::Grow(bytes, Urgency::Vital) => (bytes, 4),
+            SpaceUse::Free => (0, 4),
+        };
+        // The log and the state each write the data twice: to the write-ahead log, and later to a
+        // table.
+        (self.reserve_bytes / divisor).saturating_add(bytes.saturating_mul(4))
     }
 }
 
@@ -102,9 +112,11 @@ pub(crate) fn free_bytes(path: &Path) -> u64 {
     })
 }
 
-/// The size of a directory's files. Files that are removed meanwhile do not count.
+/// The size of a directory's files, without the ballast. Files that are removed meanwhile do not
+/// count.
 pub(crate) fn dir_size_bytes(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let entries = entries.filter(|entry| entry.file_name() != BALLAST_FILE);
     let sizes = entries.map(|entry| match entry.metadata() {
         Ok(found) if found.is_dir() => dir_size_bytes(&entry.path()),
         Ok(found) => found.len(),

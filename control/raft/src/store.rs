@@ -40,6 +40,8 @@ pub struct Options {
     pub node_id: NodeId,
     /// Disk space to keep free, in bytes. Below it, writes are rejected.
     pub reserve_bytes: u64,
+    /// Disk space to hold in a file until something else has filled the disk, in bytes.
+    pub ballast_bytes: u64,
     /// The maximum data size in bytes. Above it, writes are rejected. 0 means no limit.
     pub quota_bytes: u64,
     /// How much recent history is kept in memory for watches.
@@ -58,6 +60,7 @@ impl Options {
             dir: dir.into(),
             node_id,
             reserve_bytes: 96 << 20,
+            ballast_bytes: 0,
             quota_bytes: 0,
             watch_log: WatchLogLimits::default(),
             peers: None,

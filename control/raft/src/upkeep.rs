@@ -1,4 +1,4 @@
-//! Periodic maintenance: expires leases, and reclaims space when the quota is reached.
+//! Periodic maintenance: expires leases, and reclaims space when the disk or the quota is full.
 
 use std::collections::HashMap;
 use std::io;
@@ -62,6 +62,7 @@ pub(crate) async fn run(running: Arc<Running>) {
     let mut rewritten = 0;
     loop {
         every.tick().await;
+        running.ballast.adjust();
         let over = running
             .state
             .deadlines

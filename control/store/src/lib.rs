@@ -38,6 +38,7 @@ pub use machine::{Header, StateMachine};
 pub use memory::Memory;
 pub use replica::{LeaseState, Member, Replica, ReplicaStatus, Visit};
 pub use storage::{Statistics, Storage, StoreError};
+pub use txn::Urgency;
 pub use types::{
     Compare, CompareOp, CompareTarget, Event, KeyValue, Op, OpResult, Range, RangeResult, Revision,
     Txn, TxnResult,

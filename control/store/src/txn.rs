@@ -6,6 +6,28 @@ use bytes::Bytes;
 
 use crate::{Compare, CompareOp, CompareTarget, KeyValue, Op, Refusal, Txn};
 
+/// How much of the store's reserve a write may use, when the disk or the quota is nearly full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    /// None of it.
+    Ordinary,
+    /// Half: the writes of controllers and nodes, which keep existing workloads running.
+    System,
+    /// As much as a deletion: Leases and revocations.
+    Vital,
+}
+
+impl Urgency {
+    /// A key that is never written.
+    const fn key(self) -> Option<&'static [u8]> {
+        match self {
+            Self::Ordinary => None,
+            Self::System => Some(b"/skep/urgency/system"),
+            Self::Vital => Some(b"/skep/urgency/vital"),
+        }
+    }
+}
+
 impl Txn {
     /// Checks that the transaction is valid, whatever the store contains.
     ///
@@ -33,6 +55,28 @@ impl Txn {
             Op::Txn(txn) => txn.puts(),
             Op::Delete { .. } | Op::Range(_) => false,
         })
+    }
+
+    /// Marks the transaction as one that may use the store's reserve. The mark is a condition that
+    /// always holds, so it passes through etcd's protocol, and older members ignore it.
+    #[must_use]
+    pub fn with_urgency(mut self, urgency: Urgency) -> Self {
+        self.compare.extend(urgency.key().map(|key| Compare {
+            key: Bytes::from_static(key),
+            target: CompareTarget::ModRevision(0),
+            op: CompareOp::Equal,
+        }));
+        self
+    }
+
+    /// The mark of [`Txn::with_urgency`].
+    #[must_use]
+    pub fn urgency(&self) -> Urgency {
+        let last = self.compare.last().map(|compare| &compare.key[..]);
+        [Urgency::Vital, Urgency::System]
+            .into_iter()
+            .find(|urgency| urgency.key() == last)
+            .unwrap_or(Urgency::Ordinary)
     }
 
     /// The total size of the keys and values.

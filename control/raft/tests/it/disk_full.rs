@@ -1,7 +1,8 @@
-use skep_store::{Storage, StoreError};
+use skep_store::{Storage, StoreError, Urgency};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use skep_raft::{Options, Store};
@@ -106,6 +107,42 @@ async fn writes_are_refused_before_the_disk_is_full_and_resume() {
         revision + 1
     );
     assert_eq!(store.range(all(0)).await.unwrap().count, 1);
+    store.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn the_ballast_makes_room_for_urgent_writes_when_something_else_fills_the_disk() {
+    let disk = Disk::new(384);
+    let options = Options {
+        ballast_bytes: 32 << 20,
+        ..options(&disk, 96 << 20)
+    };
+    let store = Store::open(options).await.unwrap();
+    let write = async |urgency| store.txn(put("lease", "v").with_urgency(urgency)).await;
+    let ballast = disk.path().join("store/ballast");
+    let wait_for_ballast = async |exists| {
+        let changed = async {
+            while ballast.exists() != exists {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        let changed = tokio::time::timeout(Duration::from_secs(60), changed);
+        changed.await.unwrap();
+    };
+    wait_for_ballast(true).await;
+
+    // Without an await in between, the store cannot release the ballast while the disk fills.
+    let filler = disk.fill();
+    wait_for_ballast(false).await;
+    for urgency in [Urgency::Ordinary, Urgency::System] {
+        let refused = write(urgency).await;
+        assert!(matches!(refused, Err(StoreError::DiskFull { .. })));
+    }
+    assert!(write(Urgency::Vital).await.unwrap().succeeded);
+
+    fs::remove_file(filler).unwrap();
+    wait_for_ballast(true).await;
+    write(Urgency::Ordinary).await.unwrap();
     store.shutdown().await.unwrap();
 }
 
