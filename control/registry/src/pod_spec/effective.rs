@@ -1,7 +1,7 @@
 //! The effective requests and limits of a pod during a resize.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
@@ -22,42 +22,28 @@ pub fn effective_spec(pod: &Pod) -> Cow<'_, PodSpec> {
     let infeasible = status.conditions.iter().flatten().any(|condition| {
         condition.type_ == "PodResizePending" && condition.reason.as_deref() == Some("Infeasible")
     });
-    let statuses = || {
-        status
-            .container_statuses
-            .iter()
-            .chain(&status.init_container_statuses)
-            .flatten()
-    };
-    let resized = |container: &Container| {
-        let sidecar = container.restart_policy.as_deref() == Some("Always");
-        let current = statuses()
-            .find(|status| status.name == container.name && status.resources.is_some())?;
-        let is_init = spec
-            .init_containers
-            .iter()
-            .flatten()
-            .any(|init| init.name == container.name);
-        (sidecar || !is_init)
-            .then(|| largest(container, current, infeasible))
-            .flatten()
-    };
+    let statuses = status.container_statuses.iter();
+    let statuses = statuses.chain(&status.init_container_statuses).flatten();
+    let statuses = statuses.filter(|status| status.resources.is_some());
+    // In reverse, so that the first status with a name counts.
+    let statuses: HashMap<_, _> = statuses.rev().map(|it| (&it.name, it)).collect();
+    let resized =
+        |container: &Container| largest(container, statuses.get(&container.name)?, infeasible);
+
+    let is_sidecar = |it: &Container| it.restart_policy.as_deref() == Some("Always");
+    let init = spec.init_containers.iter().flatten();
+    let init = init.map(|it| resized(it).filter(|_| is_sidecar(it)));
+    let changes = Vec::from_iter(spec.containers.iter().map(resized).chain(init));
+
     let mut effective = Cow::Borrowed(spec);
-    for container in spec
-        .containers
-        .iter()
-        .chain(spec.init_containers.iter().flatten())
-    {
-        let Some(changed) = resized(container) else {
-            continue;
-        };
+    if changes.iter().any(Option::is_some) {
         let own = effective.to_mut();
-        let mut all = own
-            .containers
-            .iter_mut()
-            .chain(own.init_containers.iter_mut().flatten());
-        if let Some(own) = all.find(|own| own.name == changed.name) {
-            *own = changed;
+        let all = own.containers.iter_mut();
+        let all = all.chain(own.init_containers.iter_mut().flatten());
+        for (container, changed) in all.zip(changes) {
+            if let Some(changed) = changed {
+                *container = changed;
+            }
         }
     }
     if let Some((wanted, current)) = spec
