@@ -160,6 +160,7 @@ async fn join_and_run(args: &Args, name: String, manager: Option<Manager>) -> Re
     );
     report_readiness(manager);
     crate::pause::provide(&mut node)?;
+    skep_wallclock::watch(&node.state_dir);
     let options = args.identity(&node);
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

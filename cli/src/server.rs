@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use jiff::Timestamp;
 use skep_join::{CaHash, Trust};
 use skep_server::{ClusterTrust, ControlPlane, Without};
 use tokio::net::TcpSocket;
@@ -105,21 +106,42 @@ pub(crate) struct Args {
 }
 
 /// The renewal schedule of a server's kubeconfigs.
-#[derive(Default)]
 pub(crate) struct Renewal {
     has_failed: bool,
+    written: Timestamp,
+}
+
+impl Default for Renewal {
+    fn default() -> Self {
+        Self {
+            has_failed: false,
+            written: skep_wallclock::now(),
+        }
+    }
 }
 
 impl Renewal {
     /// Waits until the certificates are due for renewal, or the cluster's CAs change.
     pub(crate) async fn due(&self, trust: &mut watch::Receiver<ClusterTrust>) {
         tokio::select! {
-            () = tokio::time::sleep(if self.has_failed { KUBECONFIG_RETRY } else { KUBECONFIG_RENEWAL }) => {}
+            () = self.expiry() => {}
             Ok(()) = trust.changed() => {}
         }
     }
 
+    /// Polls, because the clock may be set meanwhile. Setting it back makes the certificates due.
+    async fn expiry(&self) {
+        loop {
+            tokio::time::sleep(KUBECONFIG_RETRY).await;
+            let age = Duration::try_from(skep_wallclock::now().duration_since(self.written));
+            if self.has_failed || !age.is_ok_and(|age| age < KUBECONFIG_RENEWAL) {
+                return;
+            }
+        }
+    }
+
     pub(crate) fn finish(&mut self, written: Result<()>) {
+        self.written = skep_wallclock::now();
         self.has_failed = written.is_err();
         if let Err(error) = written {
             tracing::warn!(
@@ -230,6 +252,7 @@ async fn serve(
     if let Some(name) = &args.user {
         user::switch_to(name, &options).with_context(|| format!("--user {name}"))?;
     }
+    skep_wallclock::watch(&options.state_dir);
     let components = options.without.components();
     join(args, &options).await.context("join the cluster")?;
     let stop = CancellationToken::new();

@@ -89,6 +89,7 @@ async fn up(args: &Args, outside: TcpSocket) -> Result<()> {
         "kubernetes.default.svc.{}",
         node.dns.cluster_domain
     )];
+    skep_wallclock::watch(&state_dir);
     let mut control = args.cluster.control_plane(state_dir, advertise, names)?;
     control.without.dns = !node.dns.serve_dns;
     let mut plane = ControlPlane::start(control, sockets, stop.clone()).await?;

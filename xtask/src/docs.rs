@@ -5,6 +5,7 @@ pub(crate) mod book;
 mod examples;
 mod limits;
 mod links;
+mod shares;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,12 +29,13 @@ type Pages = BTreeMap<String, String>;
 /// Generates part of a chapter from the checkout.
 type Make = fn(&Path) -> Result<String>;
 
-const CHAPTERS: [(&str, Make); 4] = [
+const CHAPTERS: [(&str, Make); 5] = [
     (annotations::PAGE, annotations::tables),
     ("docs/reference/drop-reasons.md", |root| {
         Ok(drop_reasons(&text(root, "ebpf/abi/src/metric.rs")?))
     }),
     ("docs/reference/limits.md", limits::tables),
+    ("docs/reference/shares.md", |_| Ok(shares::tables())),
     (SUMMARY, |root| {
         Ok(decisions(&text(root, "docs/adr/README.md")?))
     }),

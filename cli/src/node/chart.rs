@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::{Value, json};
+use skep_netmodel::election::{ADDRESS_PREFIX, HEARTBEAT_PREFIX};
 use skep_noded::{
     Handover, NETWORK_READY_REASON, PROXY_CONDITION, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve,
 };
@@ -208,7 +209,7 @@ async fn delete_leases(client: Client) -> Result<()> {
         .iter()
         .map(|it| it.name_any())
     {
-        if name.starts_with("address.skep.io.") || name.starts_with("heartbeat.skep.io.") {
+        if name.starts_with(ADDRESS_PREFIX) || name.starts_with(HEARTBEAT_PREFIX) {
             leases
                 .delete(&name, &DeleteParams::default())
                 .await

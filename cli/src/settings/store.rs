@@ -42,8 +42,9 @@ pub(crate) struct Store {
 /// Options of the embedded store.
 #[derive(clap::Args)]
 pub(crate) struct EmbeddedStore {
-    /// Reject writes when the store exceeds this size. 0 means no quota.
-    #[arg(long, default_value_t = 0, value_name = "MIB")]
+    /// Reject writes when the store exceeds this size, of which one namespace can use 3/8. 0 means
+    /// no quota.
+    #[arg(long, default_value_t = skep_shares::STORED_BY_NAMESPACE.total >> 20, value_name = "MIB")]
     store_quota_mib: u64,
     /// Back up the store to a directory or to s3://BUCKET/PREFIX, with AWS_ACCESS_KEY_ID,
     /// AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL in the environment.

@@ -31,12 +31,15 @@ pub trait Cluster {
     /// Whether a kind is namespaced. `None` if the kind does not exist.
     fn scope(&self, kind: &ParamKind) -> Option<Scope>;
     /// The objects of a kind that match the selector, in a namespace or at cluster scope.
+    ///
+    /// # Errors
+    /// There are too many to evaluate a policy for each.
     fn list(
         &self,
         kind: &ParamKind,
         namespace: Option<&str>,
         selector: &LabelSelector,
-    ) -> Vec<Value>;
+    ) -> Result<Vec<Value>, String>;
     /// One object of a kind.
     fn get(&self, kind: &ParamKind, namespace: Option<&str>, name: &str) -> Option<Value>;
 }
@@ -84,7 +87,7 @@ pub(crate) fn parameters(
                 .map(LabelSelector::from_api)
                 .transpose();
             let selector = selector.map_err(|why| why.to_string())?.unwrap_or_default();
-            cluster.list(kind, within, &selector)
+            cluster.list(kind, within, &selector)?
         }
     };
     match reference.parameter_not_found_action.as_deref() {

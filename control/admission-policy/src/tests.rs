@@ -77,7 +77,12 @@ impl Cluster for Fake {
         (kind.kind.as_deref() == Some("ConfigMap")).then_some(Scope::Namespaced)
     }
 
-    fn list(&self, _: &ParamKind, namespace: Option<&str>, selector: &LabelSelector) -> Vec<Value> {
+    fn list(
+        &self,
+        _: &ParamKind,
+        namespace: Option<&str>,
+        selector: &LabelSelector,
+    ) -> Result<Vec<Value>, String> {
         let all = [("one", 1), ("two", 2)].map(|(name, limit)| config_map(name, limit));
         let matches = |object: &Value| {
             let labels = BTreeMap::from([(
@@ -86,7 +91,7 @@ impl Cluster for Fake {
             )]);
             namespace == Some("a") && selector.matches(Some(&labels))
         };
-        all.into_iter().filter(matches).collect()
+        Ok(all.into_iter().filter(matches).collect())
     }
 
     fn get(&self, _: &ParamKind, namespace: Option<&str>, name: &str) -> Option<Value> {

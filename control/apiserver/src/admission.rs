@@ -316,6 +316,7 @@ impl Admission {
             .iter()
             .filter(|(plugin, _)| self.is_enabled(plugin))
         {
+            ensure_awaited()?;
             mutate(self, attributes, object)
                 .inspect_err(|error| refused(attributes, plugin, error))?;
         }
@@ -332,6 +333,7 @@ impl Admission {
             .iter()
             .filter(|(plugin, _)| self.is_enabled(plugin))
         {
+            ensure_awaited()?;
             validate(self, attributes, object)
                 .inspect_err(|error| refused(attributes, plugin, error))?;
         }
@@ -366,6 +368,14 @@ impl Admission {
         self.review(attributes, Some(&*object)).await?;
         Ok(object)
     }
+}
+
+/// Ends the admission of a request whose client has gone.
+fn ensure_awaited() -> Result<(), ApiError> {
+    if crate::limits::is_abandoned() {
+        return Err(ApiError::timeout("the client has gone"));
+    }
+    Ok(())
 }
 
 fn refused(attributes: &Attributes<'_>, plugin: &str, error: &ApiError) {

@@ -31,6 +31,8 @@ use crate::storage::Storage;
 
 /// Members of this group may do everything.
 const MASTERS: &str = "system:masters";
+const TOO_MANY_RULES: &str = "RBAC: the user has too many RoleBindings and rules in this \
+    namespace, and only the first were read; remove or shorten some";
 
 /// The result of an authorization.
 #[derive(Clone, Debug)]
@@ -246,12 +248,13 @@ impl Authorizers {
 
     /// Whether a role grants an action.
     fn by_role(&self, user: &UserInfo, action: &Action<'_>) -> Result<Reason, String> {
-        let missing =
-            |missing: Vec<RoleNotFound>| missing_text(&missing).map(|text| format!("RBAC: {text}"));
-        self.roles
-            .decide(user, action)
-            .map(Reason::Role)
-            .map_err(|error| missing(error).unwrap_or_default())
+        let explain = |denial: skep_rbac::Denial| match missing_text(&denial.missing) {
+            _ if denial.is_truncated => TOO_MANY_RULES.to_owned(),
+            Some(text) => format!("RBAC: {text}"),
+            None => String::new(),
+        };
+        let decided = self.roles.decide(user, action);
+        decided.map(Reason::Role).map_err(explain)
     }
 
     pub(crate) fn allows(&self, user: &UserInfo, action: &Action<'_>) -> bool {

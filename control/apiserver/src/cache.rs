@@ -27,6 +27,7 @@ mod feed;
 mod layout;
 mod pending;
 pub(crate) mod reflector;
+mod usage;
 mod watchers;
 
 pub(crate) use self::event::Event;
@@ -34,6 +35,8 @@ pub use self::feed::{ChangeFeed, FeedSource, ObjectChange};
 pub use self::layout::StoreOverride;
 pub(crate) use self::layout::{Layout, MAIN, Shard};
 use self::pending::PendingWrites;
+pub(crate) use self::usage::Payer;
+use self::usage::Usage;
 pub(crate) use self::watchers::{Candidates, NODE_NAME};
 use self::watchers::{Watchers, node_of};
 
@@ -84,6 +87,7 @@ struct ResourceCache {
     /// The objects that have a [`NODE_NAME`], by its value.
     by_node: HashMap<Box<str>, Vec<Arc<Cached>>>,
     watchers: Watchers,
+    usage: Usage,
 }
 
 /// Stats of a resource, for metrics.
@@ -317,6 +321,23 @@ impl Cache {
             .unwrap_or(most)
     }
 
+    /// The size of all objects.
+    pub(crate) fn total_bytes(&self) -> u64 {
+        let state = self.state.read();
+        state.resources.values().map(|kind| kind.usage.total).sum()
+    }
+
+    /// The size of the objects that a payer is charged for.
+    pub(crate) fn bytes_of(&self, payer: Payer<'_>) -> u64 {
+        let key = payer.key();
+        let state = self.state.read();
+        state
+            .resources
+            .values()
+            .map(|kind| kind.usage.of(&key))
+            .sum()
+    }
+
     /// The stats of each stored resource.
     pub(crate) fn statistics(&self) -> Vec<Statistics> {
         let registry = self.registry();
@@ -441,9 +462,12 @@ impl ResourceCache {
                 .or_default()
                 .push(Arc::clone(object));
         }
+        let mut usage = Usage::default();
+        items.values().for_each(|object| usage.add(object));
         Self {
             items,
             by_node,
+            usage,
             floor: revision,
             ..Self::default()
         }
@@ -509,6 +533,12 @@ impl ResourceCache {
                 }
             }
         };
+        if let Some(before) = &change.before {
+            self.usage.remove(before);
+        }
+        if change.kind != EventKind::Deleted {
+            self.usage.add(&change.object);
+        }
         let change = Arc::new(change);
         self.index(&change);
         self.watchers

@@ -13,48 +13,19 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use skep_fair::FairPool;
 use skep_https::{Account, Quota, within_file_limit};
+use skep_shares::{API_REQUEST_BYTES, API_RESPONSE_BYTES, API_STREAMS, API_WATCHES};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::body::Readers;
-pub(crate) use self::cpu::Size;
 use self::cpu::Usage;
+pub(crate) use self::cpu::{Size, is_abandoned};
 use crate::task;
 
 /// Connections to an API server, and at most a third of its limit of open files. A quarter of the
 /// authenticated ones is reserved for the control plane and nodes.
 #[doc(alias = "limit")]
 const CONNECTIONS_MAX: usize = 100_000;
-
-/// Watches of all users and nodes on one API server. A quarter is reserved for nodes, and those of
-/// the control plane are not counted. Further ones get 429.
-#[doc(alias = "limit")]
-const WATCHES_MAX: usize = 500_000;
-
-/// Watches of one user on one API server. Further ones get 429.
-#[doc(alias = "limit")]
-const USER_WATCHES_MAX: usize = 10_000;
-
-/// Log, exec, attach, port-forward and proxy requests on one API server, and at most 1/16 of its
-/// limit of open files. A quarter is reserved for the control plane and nodes. Further ones get
-/// 429.
-#[doc(alias = "limit")]
-const STREAMS_MAX: usize = 10_000;
-
-/// Log, exec, attach, port-forward and proxy requests of one user on one API server, and at most a
-/// quarter of the total. The logs of many pods count once for each node. Further ones get 429.
-#[doc(alias = "limit")]
-const USER_STREAMS_MAX: usize = 1_000;
-
-/// The size of one user's requests in progress: their bodies and the objects that they address.
-/// Further requests get 429. All users together have six times as much.
-#[doc(alias = "limit")]
-const USER_REQUEST_BYTES_MAX: usize = 256 << 20;
-
-/// Parts of lists and watches that one user has yet to read. Beyond this, responses are aborted.
-/// All users together have six times as much.
-#[doc(alias = "limit")]
-const USER_RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// The memory overhead of a request besides its body and its object.
 const REQUEST_OVERHEAD_BYTES: usize = 32 << 10;
@@ -107,21 +78,21 @@ impl Limits {
                 "API connections",
                 within_file_limit(CONNECTIONS_MAX, 3),
             ),
-            watches: Quota::new("watches", WATCHES_MAX, USER_WATCHES_MAX),
+            watches: Quota::new("watches", API_WATCHES.total, API_WATCHES.owner),
             streams: Quota::new(
                 "streams",
-                within_file_limit(STREAMS_MAX, 16),
-                USER_STREAMS_MAX,
+                within_file_limit(API_STREAMS.total, 16),
+                API_STREAMS.owner,
             ),
             requests: Quota::new(
                 "bytes in requests",
-                8 * USER_REQUEST_BYTES_MAX,
-                USER_REQUEST_BYTES_MAX,
+                API_REQUEST_BYTES.total,
+                API_REQUEST_BYTES.owner,
             ),
             responses: Quota::new(
                 "bytes in responses",
-                8 * USER_RESPONSE_BYTES_MAX,
-                USER_RESPONSE_BYTES_MAX,
+                API_RESPONSE_BYTES.total,
+                API_RESPONSE_BYTES.owner,
             ),
             readers: Readers::default(),
             usage: Mutex::default(),

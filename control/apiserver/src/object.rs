@@ -15,6 +15,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use skep_registry::{Object, Resource};
+use skep_shares::CHARGED_TO;
 use skep_store::Revision;
 
 pub(crate) use self::generated_name::generate_name;
@@ -29,12 +30,14 @@ const BEFORE_VERSION: &[u8] = br#""metadata":{"resourceVersion":""#;
 const NAME: &str = "metadata.name";
 const NAMESPACE: &str = "metadata.namespace";
 
-/// The fields and labels that selectors match.
+/// The fields and labels that selectors match, and who pays for the object.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Selectable {
     pub labels: Pairs,
     /// Non-empty fields that the key does not contain: see [`Cached::field`].
     fields: Pairs,
+    /// The annotation [`CHARGED_TO`].
+    pub charged_to: Option<Arc<str>>,
 }
 
 impl Selectable {
@@ -43,7 +46,9 @@ impl Selectable {
         let fields = fields
             .iter()
             .filter(|(name, value)| !value.is_empty() && ![NAME, NAMESPACE].contains(&&**name));
+        let annotations = object.meta().annotations.as_ref();
         Self {
+            charged_to: annotations.and_then(|all| Some(all.get(CHARGED_TO)?.as_str().into())),
             labels: object
                 .meta()
                 .labels

@@ -52,6 +52,8 @@ pub struct Options {
     pub deny_external_ips: bool,
     /// The CIDRs in which Services may have external IPs without a permission.
     pub external_ip_cidrs: Vec<IpNet>,
+    /// The bytes of objects that namespaces and nodes share. `None` means no limit.
+    pub store_quota_bytes: Option<u64>,
     /// The key that signs service account tokens, PKCS#8 in PEM. Without a key, tokens are invalid
     /// after a restart.
     pub service_account_key: Option<String>,
@@ -140,6 +142,7 @@ impl Options {
             disabled_admission: Vec::new(),
             deny_external_ips: false,
             external_ip_cidrs: Vec::new(),
+            store_quota_bytes: Some(skep_shares::STORED_BY_NAMESPACE.total),
             service_account_key: None,
             service_account_issuer: "https://kubernetes.default.svc.cluster.local".to_owned(),
             anonymous_auth: true,

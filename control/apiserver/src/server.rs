@@ -164,6 +164,7 @@ impl ApiServer {
             cache,
             ranges,
             converter,
+            quota_bytes: options.store_quota_bytes,
         });
         let indexes = (Arc::clone(&authorizers), holders);
         let reviewers = (policies, webhooks, extensions);

@@ -13,7 +13,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde::de::DeserializeOwned;
 use skep_encryption::Store;
 use skep_registry::{Claim, Object, TypedObject};
-use skep_store::{Compare, CompareOp, CompareTarget, Op, OpResult, Range, Revision, Txn};
+use skep_store::{
+    Compare, CompareOp, CompareTarget, Op, OpResult, Range, Revision, StoreError, Txn, TxnResult,
+    Urgency,
+};
 use tracing::{Instrument as _, trace_span};
 
 pub(crate) use self::conversion::Converter;
@@ -32,6 +35,8 @@ pub(crate) struct Storage {
     pub cache: Arc<Cache>,
     pub ranges: Ranges,
     pub converter: Converter,
+    /// See [`crate::Options::store_quota_bytes`].
+    pub quota_bytes: Option<u64>,
 }
 
 /// The resource, namespace and name of an object.
@@ -92,6 +97,7 @@ pub(crate) struct Commit<'a> {
     pub also: &'a [ConditionalPut],
     /// The key of the object's namespace, and the revision that it must still have.
     pub namespace: Option<(Bytes, Revision)>,
+    pub urgency: Urgency,
 }
 
 /// A put that accompanies an object's write. Both fail unless the condition holds.
@@ -279,6 +285,7 @@ impl Storage {
             claims,
             mut also,
             mut namespace,
+            urgency,
         } = commit;
         if self.cache.shard(&target.served) != MAIN {
             // As upstream, the cache decides about the namespace, and quotas are charged first.
@@ -362,9 +369,7 @@ impl Storage {
             otel.name = "store Txn",
             operation
         );
-        let done = self
-            .store_of(&target.served)
-            .txn(txn)
+        let done = run_urgently(self.store_of(&target.served), txn, urgency)
             .instrument(span)
             .await
             .map_err(|e| store_error(&e))?;
@@ -415,6 +420,20 @@ impl Storage {
     }
 }
 
+/// Runs a transaction. Only one that was refused for lack of space is marked with its urgency, so
+/// that the others stay small.
+async fn run_urgently(store: &Store, txn: Txn, urgency: Urgency) -> Result<TxnResult, StoreError> {
+    if urgency == Urgency::Ordinary {
+        return store.txn(txn).await;
+    }
+    match store.txn(txn.clone()).await {
+        Err(StoreError::DiskFull { .. } | StoreError::QuotaExceeded { .. }) => {
+            store.txn(txn.with_urgency(urgency)).await
+        }
+        done => done,
+    }
+}
+
 /// The encoded IPAddress of a Service's address.
 fn encode_address(address: &str, service: &Target) -> Bytes {
     let family = if address.contains(':') {
@@ -453,7 +472,7 @@ pub(crate) fn definition_changed(served: &Served) -> ApiError {
     ))
 }
 
-pub(crate) fn store_error(error: &skep_store::StoreError) -> ApiError {
+pub(crate) fn store_error(error: &StoreError) -> ApiError {
     tracing::warn!(%error, "store request failed");
     ApiError::unavailable(format!("the store is unavailable: {error}"))
 }

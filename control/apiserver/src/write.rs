@@ -19,6 +19,7 @@ mod delete;
 mod managed_fields;
 mod pacing;
 mod precedence;
+mod share;
 mod update;
 
 pub(crate) use create::{create, ensure_namespace};

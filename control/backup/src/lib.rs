@@ -97,7 +97,7 @@ async fn next(member: &Channel, schedule: &Schedule) -> Result<Duration, BackupE
         .into_iter()
         .filter_map(|name| made_at(&name))
         .max();
-    let age = newest.map(|at| Timestamp::now().duration_since(at).unsigned_abs());
+    let age = newest.map(|at| skep_wallclock::now().duration_since(at).unsigned_abs());
     if let Some(left) = age
         .and_then(|age| schedule.interval.checked_sub(age))
         .filter(|left| !left.is_zero())
@@ -128,7 +128,7 @@ async fn leads(member: &Channel) -> Result<bool, BackupError> {
 /// The snapshot fails, or the destination cannot be read or written.
 pub async fn save(member: &Channel, schedule: &Schedule) -> Result<String, BackupError> {
     // Without fractions of a second, which do not always have the same length.
-    let now = Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default();
+    let now = Timestamp::from_second(skep_wallclock::now().as_second()).unwrap_or_default();
     let name = format!("{PREFIX}{now}{SUFFIX}");
     let path = schedule.scratch.join(&name);
     skep_etcd::snapshot::save(member.clone(), &path)
@@ -139,9 +139,10 @@ pub async fn save(member: &Channel, schedule: &Schedule) -> Result<String, Backu
     let _ = tokio::fs::remove_file(&path).await;
     stored?;
     let mut names = schedule.place.names().await?;
-    names.retain(|name| made_at(name).is_some());
+    // The new backup always stays, even if a wrong clock has dated others later.
+    names.retain(|other| *other != name && made_at(other).is_some());
     names.sort();
-    let surplus = names.len().saturating_sub(schedule.keep.max(1));
+    let surplus = names.len().saturating_sub(schedule.keep.saturating_sub(1));
     for old in names.drain(..surplus) {
         schedule.place.remove(&old).await?;
     }

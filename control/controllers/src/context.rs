@@ -58,9 +58,10 @@ impl Context {
     }
 }
 
-/// The current time in whole seconds, as the API stores it, so that it survives a round trip.
+/// The current time in whole seconds, as the API stores it, so that it survives a round trip. A
+/// short jump of the wall clock does not change it, and so expires nothing.
 pub(crate) fn now() -> Timestamp {
-    let now = Timestamp::now();
+    let now = skep_wallclock::now();
     Timestamp::from_second(now.as_second()).unwrap_or(now)
 }
 

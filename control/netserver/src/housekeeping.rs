@@ -76,7 +76,7 @@ pub(crate) async fn run(hub: &Hub, client: &kube::Client) {
             if let Err(error) = restrict_nodes(
                 client,
                 now - upgraded_since >= ROLLBACK_WINDOW,
-                Timestamp::now(),
+                skep_wallclock::now(),
             )
             .await
             {

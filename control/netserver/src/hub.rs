@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skep_apiserver::{ChangeFeed, ObjectChange};
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use skep_netstream::v1::Commit;
 use tokio::sync::{Mutex, Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep};
@@ -19,17 +19,6 @@ use crate::state::State;
 /// The pause between two updates of a node, for each node that follows this server. It bounds
 /// the updates of all nodes together to 10,000 a second; changes in between are coalesced.
 const PACE_PER_NODE: Duration = Duration::from_micros(100);
-/// First updates that are being sent at a time. After a restart, all nodes ask at once.
-const SYNCS: PoolLimits = PoolLimits {
-    permits: 16,
-    tenant_permits: 1,
-    tenant_waiters: 64,
-};
-const POOL_LIMITS: PoolLimits = PoolLimits {
-    permits: 1,
-    tenant_permits: 1,
-    tenant_waiters: usize::MAX,
-};
 /// Network streams of one node on one server. Only the last is served; the others are those that it
 /// has not closed yet. Further ones are refused.
 #[doc(alias = "limit")]
@@ -78,8 +67,8 @@ impl Default for Hub {
             evaluated,
             serial,
             limits,
-            syncs: FairPool::new(SYNCS),
-            pool: FairPool::new(POOL_LIMITS),
+            syncs: FairPool::new(skep_shares::STREAM_SYNCS),
+            pool: FairPool::new(skep_shares::STREAM_STATE),
         }
     }
 }

@@ -19,7 +19,7 @@ use serde_json::Value;
 use skep_apiserver::{ApiServer, Caller, DryRunAdvisor, UserInfo};
 use skep_clock::InstantExt as _;
 use skep_codec::from_value;
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use skep_netmodel::reference::{Cluster, Party, Target, allowed_at_node, allowed_in};
 use skep_netmodel::{AUDIT, ClusterNetworkPolicy, Direction, ObjectName, Owner, suggest_policies};
 use skep_netstream::Streamed;
@@ -32,15 +32,6 @@ use crate::record::{Labels, Settings};
 use crate::site::may;
 use crate::state::State;
 
-/// Previews and suggestions that a server computes at a time, at most one for each namespace.
-/// Further ones wait for their turn.
-#[doc(alias = "limit")]
-const PREVIEWS_MAX: usize = 3;
-const POOL_LIMITS: PoolLimits = PoolLimits {
-    permits: PREVIEWS_MAX,
-    tenant_permits: 1,
-    tenant_waiters: 64,
-};
 /// The nodes that a dry run of a policy asks for their connections. `skep net policy preview` asks
 /// all.
 #[doc(alias = "limit")]
@@ -128,7 +119,7 @@ impl Previewer {
             api: api.clone(),
             hub: Arc::clone(hub),
             settings,
-            pool: FairPool::new(POOL_LIMITS),
+            pool: FairPool::new(skep_shares::PREVIEWS),
         }
     }
 

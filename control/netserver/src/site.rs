@@ -13,7 +13,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skep_apiserver::{Body, Caller, Site};
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use skep_netmodel::ObjectName;
 use skep_netstream::report::{PREFIX, Wait};
 use tokio::time::{Instant, timeout};
@@ -25,15 +25,6 @@ use crate::wait::Audience;
 
 /// How long one request of `skep net wait` waits. The command repeats it until its own timeout.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Concurrent requests of `skep net wait` on one server. One namespace may have an eighth of them.
-/// Further ones get 429.
-#[doc(alias = "limit")]
-const WAITS_MAX: usize = 1_024;
-const WAITS: PoolLimits = PoolLimits {
-    permits: WAITS_MAX,
-    tenant_permits: WAITS_MAX / 8,
-    tenant_waiters: 64,
-};
 /// The bytes of the policies in one request of `skep net policy preview`. More get 400.
 #[doc(alias = "limit")]
 const BODY_BYTES_MAX: usize = 3 << 20;
@@ -89,7 +80,7 @@ impl ReportSite {
         Self {
             hub: Arc::clone(hub),
             previewer: Arc::clone(previewer),
-            waits: FairPool::new(WAITS),
+            waits: FairPool::new(skep_shares::NET_WAITS),
         }
     }
 

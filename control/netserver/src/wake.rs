@@ -2,12 +2,13 @@
 //!
 //! A node has no policies for pods that do not exist, so they are evaluated here (ADR 354).
 
+mod decoded;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Container, ContainerPort, Namespace, Pod, PodSpec, PodTemplateSpec, Service,
 };
@@ -15,7 +16,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client};
 use serde_json::Value;
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use skep_netmodel::Direction;
 use skep_netmodel::reference::{Cluster, Party, Target, allowed, allowed_at_node};
 use skep_netmodel::sleep::{self, Phase};
@@ -23,23 +24,14 @@ use skep_netstream::v1::WakeRequest;
 use skep_telemetry::{Component, Counter, Family, Labels};
 use tonic::Status;
 
+use self::decoded::{Decoded, Policies};
 use crate::cluster_policies::NodePeer;
 use crate::hub::{Hub, blocking, tenant_of};
 use crate::interest::NodeId;
 use crate::observed::decode;
-use crate::preview::is_enforced;
 use crate::record::Encoded;
 use crate::state::State;
 
-/// Requests to wake a Service that a server handles at a time, a quarter of them for the clients of
-/// one namespace. Further ones wait for their turn.
-#[doc(alias = "limit")]
-const WAKES_AT_ONCE: usize = 16;
-const POOL_LIMITS: PoolLimits = PoolLimits {
-    permits: WAKES_AT_ONCE,
-    tenant_permits: WAKES_AT_ONCE / 4,
-    tenant_waiters: 256,
-};
 /// For this many seconds after a wake, requests come from nodes that have not seen it yet.
 const JUST_AWAKE_S: std::ops::Range<i64> = 0..2;
 const ATTEMPTS_MAX: usize = 4;
@@ -48,6 +40,7 @@ pub(crate) struct Waker {
     client: Client,
     pod_ranges: Vec<IpNet>,
     pool: FairPool,
+    decoded: Decoded,
     results: Family<Labels, Counter>,
 }
 
@@ -58,9 +51,7 @@ struct Scene {
     client: Option<(String, Encoded)>,
     /// The name and the labels of the node, if it is the client.
     node: Option<(String, BTreeMap<String, String>)>,
-    namespaces: Vec<Namespace>,
-    policies: Vec<Encoded>,
-    cluster_policies: Vec<Encoded>,
+    policies: Policies,
 }
 
 impl Waker {
@@ -72,7 +63,8 @@ impl Waker {
         Self {
             client,
             pod_ranges,
-            pool: FairPool::new(POOL_LIMITS),
+            pool: FairPool::new(skep_shares::WAKES),
+            decoded: Decoded::default(),
             results,
         }
     }
@@ -97,29 +89,25 @@ impl Waker {
     }
 
     async fn handle(&self, hub: &Hub, node: NodeId, request: &WakeRequest) -> Result<bool, Status> {
-        let mut scene = hub
-            .read(&tenant_of(node), |state| self.observe(state, node, request))
+        let tenant = hub
+            .read(&tenant_of(node), |state| payer(state, request))
             .await?;
-        let client = scene.as_ref().and_then(|scene| scene.client.as_ref());
-        let tenant = client.map_or_else(
-            || format!("to/{}", request.namespace),
-            |(namespace, _)| namespace.clone(),
-        );
         let turn = self
             .pool
             .acquire(&tenant)
             .await
             .map_err(|full| Status::resource_exhausted(full.to_string()))?;
         let turn = Arc::new(turn);
+        let mut scene = hub
+            .read(&tenant, |state| self.observe(state, node, request))
+            .await?;
+
         let services = Api::<Service>::namespaced(self.client.clone(), &request.namespace);
         let unavailable = |error: kube::Error| Status::unavailable(error.to_string());
         for _ in 0..ATTEMPTS_MAX {
             let mut service = services.get(&request.name).await.map_err(unavailable)?;
             let mut state = sleep::State::of(&service).ok_or_else(unknown)?;
-            if let Some(scene) = scene
-                .take()
-                .filter(|it| !it.policies.is_empty() || !it.cluster_policies.is_empty())
-            {
+            if let Some(scene) = scene.take().filter(|it| !it.policies.is_empty()) {
                 let template = self
                     .template(&request.namespace, &state.target)
                     .await
@@ -148,9 +136,12 @@ impl Waker {
                     self.likely_address(nodes.first().filter(|_| is_in_host), scene.source);
                 let protocol = request.protocol.clone();
                 let turn = Arc::clone(&turn);
+                let decoded = self.decoded.clone();
+                let tenant = tenant.clone();
                 let evaluate = move || {
                     let _turn = turn;
                     scene.allows(
+                        |policies| decoded.get(&tenant, policies),
                         Party {
                             address,
                             pod: (!is_in_host).then_some(&pod),
@@ -165,7 +156,7 @@ impl Waker {
                     return Ok(false);
                 }
             }
-            let now = Timestamp::now();
+            let now = skep_wallclock::now();
             let is_late = state.phase == Phase::Awake
                 && JUST_AWAKE_S.contains(&(now.as_second() - state.since.as_second()));
             if is_late
@@ -193,13 +184,6 @@ impl Waker {
         node: NodeId,
         request: &WakeRequest,
     ) -> Result<Option<Scene>, Status> {
-        // This also keeps a made-up name out of URLs.
-        if !state
-            .services
-            .has_selector(&request.namespace, &request.name)
-        {
-            return Err(unknown());
-        }
         let is_node = request.source.is_empty();
         let source = if is_node {
             &request.node_source
@@ -249,8 +233,11 @@ impl Waker {
                 ..Namespace::default()
             }
         };
-        let namespaces = names.clone().map(namespace).collect();
-        let policies = names.flat_map(|it| entries(it)).collect();
+        let policies = Policies {
+            namespaces: names.clone().map(namespace).collect(),
+            namespaced: names.map(|it| entries(it)).collect(),
+            cluster: entries(""),
+        };
         let own = state.nodes.get(&node).filter(|_| is_node);
         let node = own.and_then(|it| {
             Some((
@@ -262,9 +249,7 @@ impl Waker {
             source,
             client,
             node,
-            namespaces,
             policies,
-            cluster_policies: entries(""),
         }))
     }
 
@@ -328,23 +313,13 @@ impl Waker {
 }
 
 impl Scene {
-    fn allows(self, to: Party<'_>, target: Target<'_>) -> bool {
-        let cluster = Cluster {
-            namespaces: self.namespaces,
-            pods: Vec::new(),
-            policies: self
-                .policies
-                .iter()
-                .filter_map(decode)
-                .filter(is_enforced)
-                .collect(),
-            cluster_policies: self
-                .cluster_policies
-                .iter()
-                .filter_map(decode)
-                .filter(is_enforced)
-                .collect(),
-        };
+    fn allows(
+        self,
+        decode_all: impl FnOnce(Policies) -> Arc<Cluster>,
+        to: Party<'_>,
+        target: Target<'_>,
+    ) -> bool {
+        let cluster = decode_all(self.policies);
         let client = self.client.and_then(|(_, entry)| decode::<Pod>(&entry));
         let from = Party {
             address: self.source,
@@ -355,6 +330,24 @@ impl Scene {
                 allowed_at_node(&cluster, (&labels, Direction::Egress), from, to, target)
             })
     }
+}
+
+/// The name under which a request is charged: the client's namespace if it is a pod, and otherwise
+/// the Service's.
+fn payer(state: &State, request: &WakeRequest) -> Result<String, Status> {
+    // This also keeps a made-up name out of URLs.
+    if !state
+        .services
+        .has_selector(&request.namespace, &request.name)
+    {
+        return Err(unknown());
+    }
+    let source = request.source.parse::<IpAddr>().ok();
+    let pod = source.and_then(|source| state.interest.pod_at(source.to_canonical()));
+    Ok(match pod {
+        Some(pod) => pod.namespace.clone(),
+        None => format!("to/{}", request.namespace),
+    })
 }
 
 /// The first two nodes that a pod's `nodeName` and `nodeSelector` allow, with their addresses.

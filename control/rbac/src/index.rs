@@ -1,6 +1,6 @@
 //! Roles, and bindings by subject.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -10,6 +10,25 @@ use crate::action::Action;
 use crate::rule;
 
 const SERVICE_ACCOUNT: &str = "ServiceAccount";
+
+/// The RoleBindings of a user in one namespace, and the list entries of their roles, that one
+/// authorization reads. Further ones grant nothing, and the refusal says so.
+#[doc(alias = "limit")]
+const NAMESPACE_ENTRIES_MAX: usize = 500_000;
+/// What a binding counts in that limit.
+const BINDING_ENTRIES: usize = 8;
+/// The roles that a refusal names because they do not exist. Further ones are left out.
+#[doc(alias = "limit")]
+const MISSING_ROLES_MAX: usize = 16;
+
+/// Why no binding allows a request.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Denial {
+    /// The first of the user's bound roles that do not exist.
+    pub missing: Vec<RoleNotFound>,
+    /// Whether the user has more bindings and rules in the namespace than are read.
+    pub is_truncated: bool,
+}
 
 /// The user who sends a request.
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +68,7 @@ impl fmt::Display for RoleNotFound {
 }
 
 /// The subject of a binding.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Subject {
     /// A user.
     User(String),
@@ -128,8 +147,10 @@ impl Binding {
             name: role.name.clone(),
         };
         let subjects = subjects.unwrap_or_default().iter();
+        let mut seen = HashSet::new();
         let subjects = subjects
             .filter_map(|it| subject(it, namespace.as_deref()))
+            .filter(|it| seen.insert(it.clone()))
             .collect();
         Self {
             namespace,
@@ -239,10 +260,12 @@ impl Scope {
     }
 
     fn of<'a>(&'a self, user: UserInfo<'a>) -> impl Iterator<Item = &'a (Arc<Binding>, usize)> {
-        let groups = user
-            .groups
-            .iter()
-            .filter_map(|group| self.groups.get(group));
+        // A review can name a group many times.
+        let mut seen = HashSet::new();
+        let groups = user.groups.iter().filter_map(move |group| {
+            let bound = self.groups.get(group)?;
+            seen.insert(group).then_some(bound)
+        });
         self.users
             .get(user.name)
             .into_iter()
@@ -251,10 +274,25 @@ impl Scope {
     }
 }
 
+/// The rules of a role.
+struct Role {
+    rules: Vec<PolicyRule>,
+    /// What it counts in [`NAMESPACE_ENTRIES_MAX`]. A long string counts once for each 64 bytes.
+    entries: usize,
+}
+
+impl Role {
+    fn new(rules: Vec<PolicyRule>) -> Self {
+        let strings = rules.iter().flat_map(rule::fields).flatten();
+        let entries = rules.len() + strings.map(|it| 1 + it.len() / 64).sum::<usize>();
+        Self { rules, entries }
+    }
+}
+
 /// All roles and bindings of a cluster.
 #[derive(Default)]
 pub struct Index {
-    roles: HashMap<RoleKey, Arc<[PolicyRule]>>,
+    roles: HashMap<RoleKey, Role>,
     cluster: Scope,
     namespaces: HashMap<String, Scope>,
 }
@@ -263,7 +301,7 @@ impl Index {
     /// Sets the rules of a role, or removes the role.
     pub fn set_role(&mut self, key: RoleKey, rules: Option<Vec<PolicyRule>>) {
         match rules {
-            Some(rules) => self.roles.insert(key, rules.into()),
+            Some(rules) => self.roles.insert(key, Role::new(rules)),
             None => self.roles.remove(&key),
         };
     }
@@ -302,46 +340,63 @@ impl Index {
     pub fn role(&self, key: &RoleKey) -> Result<&[PolicyRule], RoleNotFound> {
         self.roles
             .get(key)
-            .map(|rules| &**rules)
+            .map(|role| &*role.rules)
             .ok_or_else(|| RoleNotFound(key.clone()))
     }
 
-    fn bindings<'a>(
-        &'a self,
-        user: UserInfo<'a>,
-        namespace: Option<&'a str>,
-    ) -> impl Iterator<Item = &'a (Arc<Binding>, usize)> {
+    /// Visits each role that is bound to a user once, with its first binding and the subject's
+    /// index, until `visit` has a result. ClusterRoleBindings come first, so that no namespace can
+    /// slow down or lock out those who have one.
+    fn find_role<T>(
+        &self,
+        user: UserInfo<'_>,
+        namespace: Option<&str>,
+        mut visit: impl FnMut(&Arc<Binding>, usize, &[PolicyRule]) -> Option<T>,
+    ) -> Result<T, Denial> {
         let scope = namespace.and_then(|namespace| self.namespaces.get(namespace));
-        self.cluster
-            .of(user)
-            .chain(scope.into_iter().flat_map(move |scope| scope.of(user)))
+        let bindings = [&self.cluster].into_iter().chain(scope);
+        let mut seen = HashSet::new();
+        let mut entries = 0;
+        let mut denial = Denial::default();
+        for (binding, subject) in bindings.flat_map(|scope| scope.of(user)) {
+            let role = seen
+                .insert(&binding.role)
+                .then(|| self.roles.get(&binding.role));
+            if binding.namespace.is_some() {
+                entries += BINDING_ENTRIES + role.flatten().map_or(0, |role| role.entries);
+            }
+            if entries > NAMESPACE_ENTRIES_MAX {
+                denial.is_truncated = true;
+                break;
+            }
+            match role {
+                Some(Some(role)) => {
+                    if let Some(found) = visit(binding, *subject, &role.rules) {
+                        return Ok(found);
+                    }
+                }
+                Some(None) if denial.missing.len() < MISSING_ROLES_MAX => {
+                    denial.missing.push(RoleNotFound(binding.role.clone()));
+                }
+                _ => {}
+            }
+        }
+        denial.missing.sort();
+        Err(denial)
     }
 
     /// Finds a binding that allows a request.
     ///
     /// # Errors
-    /// No binding allows it. The error lists the user's bound roles that do not exist.
-    pub fn decide(
-        &self,
-        user: UserInfo<'_>,
-        action: &Action<'_>,
-    ) -> Result<Grant, Vec<RoleNotFound>> {
-        let mut missing = Vec::new();
-        for (binding, subject) in self.bindings(user, action.namespace()) {
-            match self.roles.get(&binding.role) {
-                Some(rules) if rules.iter().any(|rule| rule::allows(rule, action)) => {
-                    return Ok(Grant {
-                        binding: Arc::clone(binding),
-                        subject: *subject,
-                    });
-                }
-                Some(_) => {}
-                None => missing.push(RoleNotFound(binding.role.clone())),
-            }
-        }
-        missing.sort();
-        missing.dedup();
-        Err(missing)
+    /// No binding allows it.
+    pub fn decide(&self, user: UserInfo<'_>, action: &Action<'_>) -> Result<Grant, Denial> {
+        self.find_role(user, action.namespace(), |binding, subject, rules| {
+            let allows = rules.iter().any(|rule| rule::allows(rule, action));
+            allows.then(|| Grant {
+                binding: Arc::clone(binding),
+                subject,
+            })
+        })
     }
 
     /// All rules of a user in a namespace or at the cluster scope, and the missing roles.
@@ -351,22 +406,12 @@ impl Index {
         user: UserInfo<'_>,
         namespace: Option<&str>,
     ) -> (Vec<PolicyRule>, Vec<RoleNotFound>) {
-        let mut rules = Vec::new();
-        let mut missing = Vec::new();
-        let mut seen = Vec::new();
-        for (binding, _) in self.bindings(user, namespace) {
-            if seen.contains(&Arc::as_ptr(binding)) {
-                continue;
-            }
-            seen.push(Arc::as_ptr(binding));
-            match self.roles.get(&binding.role) {
-                Some(role_rules) => rules.extend(role_rules.iter().cloned()),
-                None => missing.push(RoleNotFound(binding.role.clone())),
-            }
-        }
-        missing.sort();
-        missing.dedup();
-        (rules, missing)
+        let mut all = Vec::new();
+        let end = self.find_role(user, namespace, |_, _, rules| {
+            all.extend_from_slice(rules);
+            None::<()>
+        });
+        (all, end.err().unwrap_or_default().missing)
     }
 }
 
@@ -453,14 +498,20 @@ mod tests {
         );
         assert_eq!(
             why(&index, jane, pods("delete", Some("a"))),
-            Err(Vec::new())
+            Err(Denial::default())
         );
         assert_eq!(
             why(&index, bot, pods("delete", Some("a"))).unwrap(),
             "RBAC: allowed by RoleBinding \"some/a\" of Role \"killer\" to ServiceAccount \"bot/a\""
         );
-        assert_eq!(why(&index, bot, pods("delete", Some("b"))), Err(Vec::new()));
-        assert_eq!(why(&index, bot, pods("delete", None)), Err(Vec::new()));
+        assert_eq!(
+            why(&index, bot, pods("delete", Some("b"))),
+            Err(Denial::default())
+        );
+        assert_eq!(
+            why(&index, bot, pods("delete", None)),
+            Err(Denial::default())
+        );
         index.set_role(
             RoleKey {
                 namespace: Some("a".to_owned()),
@@ -468,13 +519,13 @@ mod tests {
             },
             None,
         );
-        let missing = index.decide(bot, &pods("delete", Some("a"))).unwrap_err();
+        let denial = index.decide(bot, &pods("delete", Some("a"))).unwrap_err();
         assert_eq!(
-            missing[0].to_string(),
+            denial.missing[0].to_string(),
             "role.rbac.authorization.k8s.io \"killer\" not found"
         );
         index.set_binding(None, "all", None);
-        assert_eq!(why(&index, joe, pods("get", None)), Err(Vec::new()));
+        assert_eq!(why(&index, joe, pods("get", None)), Err(Denial::default()));
         assert!(index.cluster.users.is_empty() && index.cluster.groups.is_empty());
     }
 
@@ -486,5 +537,27 @@ mod tests {
             groups: &people,
         };
         assert_eq!(index().rules(jane, Some("a")).0.len(), 1);
+    }
+
+    #[test]
+    fn a_namespace_with_too_many_rules_affects_only_its_own_bindings() {
+        let mut index = index();
+        let names = vec!["x"; NAMESPACE_ENTRIES_MAX];
+        let rules = json!([{"apiGroups": [""], "resources": names, "verbs": ["delete"]}]);
+        let role = RoleKey {
+            namespace: Some("a".to_owned()),
+            name: "killer".to_owned(),
+        };
+        index.set_role(role, Some(from_value(rules).unwrap()));
+
+        let people = ["people".to_owned(), "people".to_owned()];
+        let bot = UserInfo {
+            name: "system:serviceaccount:a:bot",
+            groups: &people,
+        };
+        let denial = index.decide(bot, &pods("delete", Some("a"))).unwrap_err();
+        assert!(denial.is_truncated);
+        assert!(index.decide(bot, &pods("get", Some("a"))).is_ok());
+        assert_eq!(index.cluster.of(bot).count(), 1);
     }
 }

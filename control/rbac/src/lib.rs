@@ -17,8 +17,8 @@ mod reconcile;
 mod rule;
 
 pub use action::Action;
-pub use escalation::{compact, describe, missing_rules};
-pub use index::{Binding, Grant, Index, RoleKey, RoleNotFound, Subject, UserInfo};
+pub use escalation::{TooComplex, compact, describe, missing_rules};
+pub use index::{Binding, Denial, Grant, Index, RoleKey, RoleNotFound, Subject, UserInfo};
 pub use policy::{cluster_role_bindings, cluster_roles, node_rules, role_bindings, roles};
 pub use reconcile::{AnyBinding, Repair, repair_binding, repair_cluster_role, repair_role};
 pub use rule::{aggregate, allows};

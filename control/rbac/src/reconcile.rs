@@ -48,7 +48,7 @@ fn add_meta(current: &mut ObjectMeta, wanted: &ObjectMeta) {
 fn add_rules(current: &mut Option<Vec<PolicyRule>>, wanted: &Option<Vec<PolicyRule>>) {
     let now = current.clone().unwrap_or_default();
     for rule in wanted.iter().flatten() {
-        if !missing_rules(&now, std::slice::from_ref(rule)).is_empty() {
+        if !missing_rules(&now, std::slice::from_ref(rule)).is_ok_and(|it| it.is_empty()) {
             current.get_or_insert_default().push(rule.clone());
         }
     }

@@ -1,5 +1,7 @@
 //! Evaluates single rules.
 
+use std::collections::HashSet;
+
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 
 use crate::action::Action;
@@ -70,16 +72,23 @@ pub(crate) fn covers_path(granted: &str, path: &str) -> bool {
 
 /// The rules of an aggregated role: those of all selected roles in order, without duplicates.
 pub fn aggregate<'a>(roles: impl IntoIterator<Item = &'a ClusterRole>) -> Vec<PolicyRule> {
-    let mut all: Vec<PolicyRule> = Vec::new();
-    for rule in roles
-        .into_iter()
-        .flat_map(|role| role.rules.iter().flatten())
-    {
-        if !all.contains(rule) {
-            all.push(rule.clone());
-        }
-    }
-    all
+    let mut seen = HashSet::new();
+    let rules = roles.into_iter().flat_map(|it| it.rules.iter().flatten());
+    rules
+        .filter(|rule| seen.insert(fields(rule)))
+        .cloned()
+        .collect()
+}
+
+/// The lists of a rule.
+pub(crate) fn fields(rule: &PolicyRule) -> [&[String]; 5] {
+    [
+        &rule.verbs,
+        list(&rule.api_groups),
+        list(&rule.resources),
+        list(&rule.resource_names),
+        list(&rule.non_resource_urls),
+    ]
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use std::time::Duration;
 use skep_clock::InstantExt as _;
 use tokio::time::Instant;
 
-pub(crate) use self::ready::{NAMESPACE_WRITES_MAX, Slot};
+pub(crate) use self::ready::Slot;
 use self::ready::{Rank, Ready};
 use crate::framework::{ClusterEvent, EventKind, Plugin};
 use crate::pod_info::PodInfo;

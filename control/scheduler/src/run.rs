@@ -18,7 +18,7 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{EventSource, Pod};
 use kube::Client;
 use parking_lot::Mutex;
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use skep_informer::{Informer, Informers, Recorder};
 use skep_supervisor::{Panic, catch_future};
 use tokio::sync::Notify;
@@ -35,19 +35,13 @@ use crate::plan::{FitError, Hints, ScheduleResult, plan, plan_extended, plan_fea
 use crate::plugins::default_plugins;
 use crate::pod_info::PodInfo;
 use crate::profile::{Point, Profile, Registration};
-use crate::queue::{NAMESPACE_WRITES_MAX, SchedulingQueue, Slot};
+use crate::queue::{SchedulingQueue, Slot};
 use crate::snapshot::Snapshot;
 pub(crate) use event_handlers::{bound_to, is_terminal, nominated_to};
 use state::State;
 
 /// After a longer scheduling cycle the loop yields, so that bindings and event handlers run.
 const LONG_CYCLE: Duration = Duration::from_millis(2);
-/// A pod waits here at most once, which bounds the waiters.
-const RESUMED_WRITES: PoolLimits = PoolLimits {
-    permits: NAMESPACE_WRITES_MAX,
-    tenant_permits: NAMESPACE_WRITES_MAX / 2,
-    tenant_waiters: usize::MAX,
-};
 
 /// Settings of the scheduler.
 #[derive(Clone)]
@@ -225,7 +219,7 @@ async fn run_unboxed(
         pods: informers.get(),
         state: Mutex::new(State::new(queue)),
         changed: Notify::new(),
-        resumed: FairPool::new(RESUMED_WRITES),
+        resumed: FairPool::new(skep_shares::RESUMED_BINDINGS),
         stop: stop.clone(),
         client,
         profiles,

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::StreamExt as _;
-use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use kube::api::{ListParams, PostParams};
 use kube::{Api, Client};
@@ -145,7 +144,7 @@ impl Ledger {
                 (WatchEvent::Delete(object), Some(listed)) => drop(listed.remove(&object.name)),
                 (WatchEvent::InitDone(_), _) => {
                     self.state.send_modify(|state| {
-                        state.relist(listing.take().unwrap_or_default(), Timestamp::now());
+                        state.relist(listing.take().unwrap_or_default());
                     });
                     let revoked = self.state.borrow().revoked();
                     self.revoked.send_replace(Some(revoked));

@@ -225,6 +225,7 @@ impl ControlPlane {
         let settings = membership::settings(&options);
         let of_network = network_settings(&options, &sockets);
         let store = std::mem::take(&mut options.store);
+        let store_quota_bytes = store.shared_bytes();
         let store = ClusterStore::open(
             store,
             options.peer,
@@ -246,6 +247,7 @@ impl ControlPlane {
                 &identity,
                 &pki,
                 (store.storage(), overrides.clone()),
+                store_quota_bytes,
             )
         };
         let mut api = startup::retry(start).await?;
@@ -536,6 +538,7 @@ async fn start_api(
     identity: &str,
     pki: &Pki,
     (store, overrides): (Arc<dyn Storage>, Vec<skep_apiserver::StoreOverride>),
+    store_quota_bytes: Option<u64>,
 ) -> Result<ApiServer> {
     let clients = pki.authority(Ca::Cluster)?;
     let nodes = pki.authority(Ca::Nodes)?;
@@ -555,6 +558,7 @@ async fn start_api(
         allocates_pod_cidrs: !options.without.controllers.contains(&Controller::NodeIpam),
         deny_external_ips: options.deny_external_ips,
         external_ip_cidrs: options.external_ip_cidrs.clone(),
+        store_quota_bytes,
         anonymous_auth: options.anonymous_auth,
         advertise: Some(options.advertise),
         identity: Some(identity.to_owned()),

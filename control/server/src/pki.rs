@@ -403,9 +403,14 @@ fn ca_params(common_name: String) -> CertificateParams {
     params
 }
 
+/// The time for new certificates, which a short jump of the wall clock does not change.
+pub(crate) fn now() -> OffsetDateTime {
+    std::time::SystemTime::from(skep_wallclock::now()).into()
+}
+
 fn params(valid: Duration) -> CertificateParams {
     let mut params = CertificateParams::default();
-    let now = OffsetDateTime::now_utc();
+    let now = now();
     params.not_before = now.saturating_sub(BACKDATE);
     params.not_after = now.saturating_add(valid);
     params

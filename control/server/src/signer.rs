@@ -13,7 +13,6 @@ use skep_apiserver::ApiServer;
 use skep_controllers::{CertificateOrder, Sign, SignToken};
 use skep_https::Credential;
 use skep_registry::CertificateRequest;
-use time::OffsetDateTime;
 
 use crate::pki::{CertificateAuthority, Subject};
 
@@ -56,7 +55,12 @@ impl RequestSigner {
         let lifetime = order
             .lifetime
             .map_or(self.lifetime_max, |wanted| wanted.min(self.lifetime_max));
-        let now = OffsetDateTime::now_utc();
+        // The holder replaces its certificate with this one, and is locked out if that is invalid.
+        ensure!(
+            skep_wallclock::read().is_steady(),
+            "the server's clock has jumped; request the certificate again later"
+        );
+        let now = crate::pki::now();
         let signed = |duration: Duration| duration.try_into().unwrap_or(time::Duration::MAX);
         let mut params = CertificateParams::default();
         params.not_before = now.saturating_sub(signed(

@@ -31,6 +31,11 @@ const OWNER_KEY: &str = "/skep/authority";
 /// A marker in the state directory of a server that has used an external etcd.
 const OUTSIDE_FILE: &str = "store-is-outside";
 
+/// The disk space that a server holds for Leases, revocations and wakes. It is released when
+/// something else has filled the disk.
+#[doc(alias = "limit")]
+const BALLAST_BYTES: u64 = 64 << 20;
+
 /// The location of a cluster's state.
 #[derive(Debug)]
 pub enum StoreOptions {
@@ -43,6 +48,17 @@ pub enum StoreOptions {
         /// Whether this server compacts history. Otherwise etcd must.
         compact: bool,
     },
+}
+
+impl StoreOptions {
+    /// The size of the store that namespaces and nodes share. An external etcd has its own quota,
+    /// which is at most the default one if it follows etcd's advice.
+    pub(crate) fn shared_bytes(&self) -> Option<u64> {
+        match self {
+            Self::Embedded(embedded) => Some(embedded.quota_bytes).filter(|bytes| *bytes > 0),
+            Self::Etcd { .. } => Some(skep_shares::STORED_BY_NAMESPACE.total),
+        }
+    }
 }
 
 impl Default for StoreOptions {
@@ -318,6 +334,7 @@ async fn open(
     let joined = membership::member_id(state_dir)?;
     let mut raft = skep_raft::Options::new(state_dir.join("store"), joined.unwrap_or(FOUNDER));
     raft.quota_bytes = options.quota_bytes;
+    raft.ballast_bytes = BALLAST_BYTES;
     if let Some(address) = peer {
         // Servers that join get it, too, whether or not this one has clients.
         pki.authority(Ca::Etcd)?;

@@ -6,5 +6,5 @@
 mod pool;
 mod queue;
 
-pub use pool::{FairPool, Permit, PoolFull, PoolLimits};
+pub use pool::{FairPool, Permit, PoolFull};
 pub use queue::{FairQueue, Turn};

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use skep_shares::Pool;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -10,18 +11,6 @@ use crate::queue::{FairQueue, Turn};
 
 /// The nice value of expensive work: a tenth of a contended CPU.
 const NICE: i32 = 10;
-
-/// The size of a [`FairPool`].
-#[derive(Debug, Clone, Copy)]
-pub struct PoolLimits {
-    /// Permits in total.
-    pub permits: usize,
-    /// Permits that one tenant may hold. With fewer than `permits`, one tenant cannot make another
-    /// wait.
-    pub tenant_permits: usize,
-    /// Callers of one tenant that may wait. One that gave up counts until its turn comes.
-    pub tenant_waiters: usize,
-}
 
 /// A semaphore that gives the next permit to the tenant that has held permits for the least time.
 /// Clones share the permits.
@@ -43,17 +32,17 @@ pub struct Permit {
     since: Instant,
 }
 
-/// A tenant has reached [`PoolLimits::tenant_waiters`].
+/// A tenant has reached [`Pool::owner_waiters`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too many requests of this tenant are waiting")]
 pub struct PoolFull;
 
 impl FairPool {
-    /// A pool with all permits free.
+    /// A pool for a row of the table of shares, with all permits free.
     #[must_use]
-    pub fn new(limits: PoolLimits) -> Self {
-        let waiters = FairQueue::new(limits.tenant_permits);
-        let tenant_waiters = limits.tenant_waiters.max(1);
+    pub fn new(limits: Pool) -> Self {
+        let waiters = FairQueue::new(limits.owner_permits);
+        let tenant_waiters = limits.owner_waiters.max(1);
         Self(Arc::new(Mutex::new(State {
             waiters,
             free: limits.permits,
@@ -147,13 +136,17 @@ mod tests {
 
     use super::*;
 
+    /// A pool in which a tenant may hold one permit.
+    fn pool(permits: usize, waiters: usize) -> FairPool {
+        let mut limits = skep_shares::RSA_KEYS;
+        limits.permits = permits;
+        limits.owner_waiters = waiters;
+        FairPool::new(limits)
+    }
+
     #[tokio::test]
     async fn a_flooding_tenant_is_refused_alone() {
-        let pool = FairPool::new(PoolLimits {
-            permits: 2,
-            tenant_permits: 1,
-            tenant_waiters: 1,
-        });
+        let pool = pool(2, 1);
         let first = pool.acquire("a").await.unwrap();
         let mut second = pin!(pool.acquire("a"));
         assert!(poll!(&mut second).is_pending());
@@ -169,11 +162,7 @@ mod tests {
 
     #[tokio::test]
     async fn callers_that_give_up_lose_no_permit() {
-        let pool = FairPool::new(PoolLimits {
-            permits: 1,
-            tenant_permits: 1,
-            tenant_waiters: usize::MAX,
-        });
+        let pool = pool(1, usize::MAX);
         let first = pool.acquire("a").await.unwrap();
         for _ in 0..20_000 {
             assert!(pool.acquire("a").now_or_never().is_none());

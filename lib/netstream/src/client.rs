@@ -11,7 +11,7 @@ use futures::{Stream, StreamExt as _, stream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 use skep_clock::InstantExt as _;
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_stream::wrappers::WatchStream;
@@ -37,12 +37,6 @@ pub const WAIT_MAX: Duration = Duration::from_secs(10);
 pub const WAKES_MAX: usize = 16;
 
 const WAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Concurrent waits of a node. Each takes one of its connection's HTTP/2 streams.
-const WAITS: PoolLimits = PoolLimits {
-    permits: 128,
-    tenant_permits: 110,
-    tenant_waiters: usize::MAX,
-};
 /// How long after its timeout the response to a wait may arrive.
 const WAIT_SLACK: Duration = Duration::from_millis(500);
 /// The largest part of an update. The last one may list the hashes of all entries.
@@ -115,7 +109,7 @@ impl Client {
     pub fn new(transport: Transport) -> Self {
         Self(Arc::new(Shared {
             transport,
-            waits: FairPool::new(WAITS),
+            waits: FairPool::new(skep_shares::POD_WAITS),
             is_unsupported: AtomicBool::new(false),
         }))
     }
@@ -137,7 +131,7 @@ impl Client {
             self.0.is_unsupported.store(true, Ordering::Relaxed);
             let watching = async {
                 loop {
-                    fallback::watch(api, replica, &[], fallback::Watched::BuiltIn).await;
+                    fallback::watch_once(api, replica).await;
                 }
             };
             tokio::select! {

@@ -1,6 +1,8 @@
 //! Fills a replica from plain watches, for an API server without the network stream (ADR 351).
 
-use std::collections::{BTreeMap, HashMap};
+mod claims;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Debug;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,7 +10,6 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{BoxStream, select_all};
-use ipnet::IpNet;
 use k8s_openapi::ClusterResourceScope;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -21,6 +22,8 @@ use serde::de::DeserializeOwned;
 use skep_netmodel::{ClusterNetworkPolicy, ObjectName};
 use tokio::time::{Instant, sleep_until};
 
+pub use self::claims::Addressing;
+use self::claims::{Claims, PodClaims};
 use crate::entry::{Key, hash};
 use crate::object::slice::slice_entry;
 use crate::object::{Streamed, namespace_value, peer_addresses, set_pod_ranges};
@@ -36,7 +39,7 @@ enum Object {
     Node(Box<Node>),
     ClusterPolicy(Box<ClusterNetworkPolicy>),
     /// With the hash of its UID.
-    Pod(Entry, u64),
+    Pod(PodClaims, u64),
     Other(Entry),
 }
 
@@ -44,7 +47,7 @@ enum Object {
 #[derive(Default)]
 struct Resolver {
     own: String,
-    pod_ranges: Vec<IpNet>,
+    claims: Claims,
     namespaces: BTreeMap<String, Labels>,
     nodes: BTreeMap<String, (Labels, Vec<IpAddr>)>,
     policies: BTreeMap<String, ClusterNetworkPolicy>,
@@ -67,44 +70,50 @@ pub enum Watched {
 }
 
 /// Keeps a replica up to date in a cluster without Skep's server, and never returns. The replica
-/// stays empty until the CRDs of the policies exist. `pod_ranges` contain all pod CIDRs.
+/// stays empty until the CRDs of the policies exist.
 #[inline(never)]
 pub fn follow_watches<'a>(
     client: &'a kube::Client,
     replica: &'a Replica,
-    pod_ranges: &'a [IpNet],
+    addressing: Addressing,
     kinds: Watched,
 ) -> BoxFuture<'a, ()> {
     // Boxed, so that it is compiled in this crate (ADR 361).
-    Box::pin(follow_watches_unboxed(client, replica, pod_ranges, kinds))
+    Box::pin(follow_watches_unboxed(client, replica, addressing, kinds))
 }
 
 async fn follow_watches_unboxed(
     client: &kube::Client,
     replica: &Replica,
-    pod_ranges: &[IpNet],
+    addressing: Addressing,
     kinds: Watched,
 ) {
+    let mut claims = Claims::new(replica.node(), addressing);
     loop {
-        watch(client, replica, pod_ranges, kinds).await;
+        claims.begin_list();
+        let mut resolver = Resolver::new(replica.node(), claims);
+        watch(client, replica, &mut resolver, kinds).await;
+        claims = resolver.claims;
     }
+}
+
+/// Follows an older Skep server, until a watch has to list again.
+pub(crate) async fn watch_once(client: &kube::Client, replica: &Replica) {
+    let claims = Claims::new(replica.node(), Addressing::default());
+    let mut resolver = Resolver::new(replica.node(), claims);
+    watch(client, replica, &mut resolver, Watched::BuiltIn).await;
 }
 
 /// Returns when a watch has to list again. The replica changes only after all kinds are listed,
 /// because a namespace without its policies would leave new pods open.
-pub(crate) async fn watch(
-    client: &kube::Client,
-    replica: &Replica,
-    pod_ranges: &[IpNet],
-    kinds: Watched,
-) {
+async fn watch(client: &kube::Client, replica: &Replica, resolver: &mut Resolver, kinds: Watched) {
     let mut events = select_all([
         objects(client, |it: Namespace| {
             Object::Namespace(it.name_any(), it.labels().clone())
         }),
         objects(client, |it| Object::Node(Box::new(it))),
         objects(client, |it: Pod| {
-            Object::Pod(it.entry(), hash(it.uid().unwrap_or_default()))
+            Object::Pod(PodClaims::of(&it), hash(it.uid().unwrap_or_default()))
         }),
         objects(client, |it: NetworkPolicy| Object::Other(it.entry())),
     ]);
@@ -122,11 +131,6 @@ pub(crate) async fn watch(
             Object::ClusterPolicy(Box::new(it.0.for_nodes(&[])))
         }));
     }
-    let mut resolver = Resolver {
-        own: replica.node().to_owned(),
-        pod_ranges: pod_ranges.to_vec(),
-        ..Resolver::default()
-    };
     let mut unlisted = events.len();
     let mut listed = HashMap::<_, Entry>::new();
     loop {
@@ -152,10 +156,9 @@ pub(crate) async fn watch(
             Event::InitDone => {
                 unlisted -= 1;
                 if unlisted == 0 {
-                    let all = std::mem::take(&mut listed)
-                        .into_values()
-                        .chain(resolver.selecting_nodes());
-                    replica.load(&all.collect::<Vec<_>>(), true);
+                    // A later entry replaces an earlier one with its key.
+                    let all = std::mem::take(&mut listed).into_values();
+                    replica.load(&Vec::from_iter(all.chain(resolver.end_list())), true);
                 }
                 continue;
             }
@@ -198,29 +201,37 @@ where
 }
 
 impl Resolver {
-    /// Returns the entries that may have changed. Until `is_listed`, a Node does not update the
-    /// policies, which would take quadratic time.
+    fn new(own: &str, claims: Claims) -> Self {
+        Self {
+            own: own.to_owned(),
+            claims,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the entries that may have changed. Until `is_listed`, a Node is only recorded,
+    /// because checking all Nodes and updating the policies each time would take quadratic time.
     fn update(&mut self, object: Object, exists: bool, is_listed: bool) -> Vec<Entry> {
         let mut entries = Vec::new();
         let entry = match object {
-            Object::Pod(entry, uid) if !exists => {
-                entries.extend(self.tombstones.add(entry.clone(), uid, Instant::now()));
+            Object::Pod(pod, uid) => {
+                let may_free_address = is_listed && self.claims.holds_address(&pod);
+                let entry = self.claims.set_pod(pod, exists, is_listed);
+                if !exists {
+                    entries.extend(self.tombstones.add(entry.clone(), uid, Instant::now()));
+                }
+                if may_free_address {
+                    entries.extend(self.claims.judge_pods());
+                }
                 entry
             }
-            Object::Pod(entry, _) | Object::Other(entry) => entry,
+            Object::Other(entry) => entry,
             Object::Namespace(name, labels) => {
                 let entry = self.namespace(&name, &labels);
                 set(&mut self.namespaces, name, exists.then_some(labels));
                 entry
             }
-            Object::Node(mut node) => {
-                let peer = exists.then(|| (node.labels().clone(), peer_addresses(&node)));
-                if set(&mut self.nodes, node.name_any(), peer) && is_listed {
-                    entries.extend(self.selecting_nodes());
-                }
-                set_pod_ranges(&mut node, &self.pod_ranges);
-                node.entry()
-            }
+            Object::Node(node) => return self.update_node(*node, exists, is_listed),
             Object::ClusterPolicy(policy) => {
                 let name = policy.name_any();
                 let entry = self.policy(&policy);
@@ -251,6 +262,52 @@ impl Resolver {
             }
         });
         entries
+    }
+
+    fn update_node(&mut self, node: Node, exists: bool, is_listed: bool) -> Vec<Entry> {
+        let name = node.name_any();
+        let has_new_claims = self.claims.set_node(node, exists);
+        if !is_listed {
+            return Vec::new();
+        }
+
+        let mut names = BTreeSet::from([name]);
+        let mut pods = Vec::new();
+        if has_new_claims {
+            names.extend(self.claims.judge_nodes());
+            pods = self.claims.judge_pods();
+        }
+        let (nodes, have_peers_changed) = self.node_entries(names);
+        let policies = have_peers_changed.then(|| self.selecting_nodes());
+        let policies = policies.into_iter().flatten();
+        policies.chain(nodes).chain(pods).collect()
+    }
+
+    /// The entries that depend on all Nodes.
+    fn end_list(&mut self) -> Vec<Entry> {
+        self.claims.judge_nodes();
+        let pods = self.claims.end_list();
+        let (nodes, _) = self.node_entries(self.claims.node_names());
+        self.selecting_nodes().chain(nodes).chain(pods).collect()
+    }
+
+    /// The entries of some Nodes, and whether the peers of policies have changed with them.
+    fn node_entries(&mut self, names: impl IntoIterator<Item = String>) -> (Vec<Entry>, bool) {
+        let mut entries = Vec::new();
+        let mut have_peers_changed = false;
+        for name in names {
+            let mut node = self.claims.checked_node(&name);
+            let peer = |node: &Node| (node.labels().clone(), peer_addresses(node));
+            have_peers_changed |= set(&mut self.nodes, name.clone(), node.as_ref().map(peer));
+            entries.push(match &mut node {
+                Some(node) => {
+                    set_pod_ranges(node, self.claims.pod_ranges());
+                    node.entry()
+                }
+                None => Key::new(Kind::Node, ObjectName::new("", name)).entry(None, 0),
+            });
+        }
+        (entries, have_peers_changed)
     }
 
     /// The deletions of the tombstones that have ended.
@@ -404,7 +461,7 @@ mod tests {
         };
 
         for (exists, name) in [(true, "web"), (false, "web/7")] {
-            let entries = resolver.update(Object::Pod(pod.entry(), 7), exists, true);
+            let entries = resolver.update(Object::Pod(PodClaims::of(&pod), 7), exists, true);
             replica.load(&entries, false);
             assert_eq!(listed(), ["Init", name, "InitDone"]);
         }

@@ -36,7 +36,7 @@ mod tombstones;
 pub use backlog::{Backlog, pause_after};
 pub use client::{Client, Diverged, Sink, Transport, WAIT_MAX, WAKES_MAX, Waited};
 pub use entry::{Key, hash};
-pub use fallback::{Watched, follow_watches};
+pub use fallback::{Addressing, Watched, follow_watches};
 pub use object::slice::{decode_slice, slice_entry};
 pub use object::{
     PEER_ADDRESSES_MAX, Streamed, host_ports, namespace_value, peer_addresses, set_pod_ranges,

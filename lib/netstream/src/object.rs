@@ -37,14 +37,14 @@ const HEADLESS: &str = "service.kubernetes.io/headless";
 const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 /// The prefix of the annotations of a Service that nodes read.
 const SERVICE_ANNOTATIONS: &str = "service.skep.io/";
-const INTERNAL_IP: &str = "InternalIP";
+pub(crate) const INTERNAL_IP: &str = "InternalIP";
 /// The bytes of a name or an annotation that nodes get. No valid one that they read is longer.
 #[doc(alias = "limit")]
 const TEXT_LEN_MAX: usize = 256;
 /// The items that nodes get of a short list: a Node's or a pod's addresses, pod CIDRs, an
 /// endpoint's hints, and a Service's annotations. Further ones are ignored.
 #[doc(alias = "limit")]
-const LIST_LEN_MAX: usize = 32;
+pub(crate) const LIST_LEN_MAX: usize = 32;
 /// The addresses in a Node's status that a `nodes` peer matches. Further ones are ignored, so that
 /// no node can make a policy exceed its limits.
 #[doc(alias = "limit")]

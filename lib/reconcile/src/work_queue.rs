@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -16,11 +16,6 @@ use crate::state::State;
 /// matched in the background, where namespaces take turns.
 #[doc(alias = "limit")]
 const INLINE_SELECTORS_MAX: usize = 4;
-const SEARCHES: PoolLimits = PoolLimits {
-    permits: 2,
-    tenant_permits: 1,
-    tenant_waiters: 1024,
-};
 
 /// The work queue of one controller. Clones share it. Adding a key never blocks and never fails.
 pub struct WorkQueue<K> {
@@ -52,7 +47,7 @@ impl<K: Key> WorkQueue<K> {
                 name,
                 state,
                 changed: Notify::new(),
-                searches: FairPool::new(SEARCHES),
+                searches: FairPool::new(skep_shares::SELECTOR_SEARCHES),
             }),
         }
     }

@@ -87,6 +87,27 @@ impl Disk {
         Ok(())
     }
 
+    /// Fills the free space except for some bytes. A further call fills what was freed since.
+    ///
+    /// # Errors
+    /// As for [`Disk::fill`].
+    pub fn fill_leaving(&self, bytes: u64) -> Result<()> {
+        if bytes == 0 {
+            return self.fill();
+        }
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .open(self.filler())?;
+        let stat = nix::sys::statvfs::statvfs(&self.path)?;
+        let more = (stat.blocks_available() * stat.fragment_size()).saturating_sub(bytes);
+        let end = file.metadata()?.len().cast_signed();
+        match nix::fcntl::posix_fallocate(&file, end, more.max(1).cast_signed()) {
+            Ok(()) | Err(Errno::ENOSPC) => Ok(()),
+            Err(error) => Err(error).context("fill the disk"),
+        }
+    }
+
     /// Frees the space that [`Disk::fill`] used.
     ///
     /// # Errors

@@ -624,7 +624,22 @@ impl Fleet {
         state_dir(&self.record.name).join(format!("{daemon}.log"))
     }
 
+    /// The wall clock of a node's daemon, or of a control plane.
+    ///
+    /// # Errors
+    /// The cluster was started without [`Options::has_clocks`].
+    pub fn clock(&self, daemon: &str) -> Result<crate::Clock> {
+        ensure!(
+            self.record.options.has_clocks,
+            "the daemons have the machine's clock"
+        );
+        crate::Clock::open(&state_dir(&self.record.name), daemon)
+    }
+
     fn spawn(&mut self, key: &str, mut command: Command) -> Result<()> {
+        if self.record.options.has_clocks {
+            command.envs(self.clock(key)?.environment());
+        }
         command.envs(self.environment.clone());
         let process = BackgroundProcess::spawn(command, &self.log_path(key))?;
         self.record.processes.insert(key.to_owned(), process);

@@ -17,6 +17,7 @@
 )]
 
 mod background;
+mod clock;
 pub mod cluster;
 mod disk;
 mod etcd;
@@ -27,6 +28,7 @@ pub mod packet;
 pub mod scheduling;
 pub mod shared;
 
+pub use clock::Clock;
 pub use disk::Disk;
 pub use etcd::Etcd;
 pub use skep_guard::*;

@@ -14,7 +14,7 @@ use hickory_proto::rr::Name;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, bind, setsockopt, socket, sockopt,
 };
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use skep_https::{Connections, Socket, within_file_limit};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, UdpSocket};
@@ -283,13 +283,8 @@ enum Step {
 impl Client {
     /// After a long turn, waits so that only one slow client continues per round of the event loop.
     async fn end_turn(&self, began: Instant) {
-        // Sockets and connections bound the waiters.
-        const ONE: PoolLimits = PoolLimits {
-            permits: 1,
-            tenant_permits: 1,
-            tenant_waiters: usize::MAX,
-        };
-        static SLOW: LazyLock<FairPool> = LazyLock::new(|| FairPool::new(ONE));
+        static SLOW: LazyLock<FairPool> =
+            LazyLock::new(|| FairPool::new(skep_shares::SLOW_DNS_CLIENTS));
         if began.elapsed() > TURN_TIME_MAX {
             let _permit = SLOW.acquire(&self.resolver.namespace).await;
             tokio::task::yield_now().await;

@@ -13,8 +13,9 @@ use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig, R
 use hickory_resolver::lookup::Lookup;
 use hickory_resolver::net::{DnsError, NetError, NoRecords};
 use serde::{Deserialize, Serialize};
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use skep_https::within_file_limit;
+use skep_shares::DNS_QUERIES;
 
 use crate::health::CountingProvider;
 use crate::message::Reply;
@@ -30,22 +31,13 @@ const TIMEOUT_BROKEN: Duration = Duration::from_millis(300);
 /// used ones are dropped.
 #[doc(alias = "limit")]
 pub(crate) const CACHE_LEN_MAX: u64 = 4_096;
-/// The queries of a node that wait for upstream DNS servers, and at most 1/4 of the limit of open
-/// files. One namespace can have 1/16 of them for each set of servers. Further ones wait, and then
-/// get SERVFAIL.
-#[doc(alias = "limit")]
-const UPSTREAM_QUERIES_MAX: usize = 4_096;
 /// The maximum cache TTL, for positive and for negative answers.
 const TTL_MAX: Duration = Duration::from_secs(3_600);
 const NEGATIVE_TTL_MAX: Duration = Duration::from_secs(30);
 
 static QUERIES: LazyLock<FairPool> = LazyLock::new(|| {
-    let permits = within_file_limit(UPSTREAM_QUERIES_MAX, 4);
-    FairPool::new(PoolLimits {
-        permits,
-        tenant_permits: permits / 16,
-        tenant_waiters: permits,
-    })
+    let permits = within_file_limit(DNS_QUERIES.permits, 4);
+    FairPool::new(DNS_QUERIES.with_permits(permits))
 });
 
 /// The servers for a domain and all names below it.

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::Timestamp;
 use kube::Client;
 use skep_clock::InstantExt as _;
 use skep_https::{ClientAuth, ClientCas, ClusterTrust, ServerTls};
@@ -53,7 +52,7 @@ impl Identity {
         let path = client_path(&options);
         let key = KeyPair::load(&path)?;
         let usable = match &key {
-            Some(pair) if pair.lifetime()?.is_over(Timestamp::now()) => false,
+            Some(pair) if pair.lifetime()?.is_over(skep_wallclock::now()) => false,
             Some(pair) => options.token.is_none() || !is_refused(&options, &ca_pem, pair).await,
             None => false,
         };

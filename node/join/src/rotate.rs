@@ -105,7 +105,7 @@ impl Identity {
         let mut renew_at = self.load_current(purpose);
         let mut announcements = self.announced.subscribe();
         loop {
-            let left = Duration::try_from(renew_at.duration_since(Timestamp::now()))
+            let left = Duration::try_from(renew_at.duration_since(skep_wallclock::now()))
                 .unwrap_or(Duration::ZERO);
             if !left.is_zero() && !self.is_stale(purpose) {
                 let _woken =
@@ -119,7 +119,7 @@ impl Identity {
                 Ok((next, false)) => {
                     let waited = unfit_since.get_or_insert_with(Instant::now).elapsed();
                     let interval = UNFIT_RETRY_MIN.max(waited.mul_f32(0.125));
-                    renew_at = Timestamp::now()
+                    renew_at = skep_wallclock::now()
                         .checked_add(interval)
                         .map_or(next, |soon| soon.min(next));
                     retry = RETRY_MIN;

@@ -1,51 +1,56 @@
 //! The work that the pods of all namespaces share on a node.
 
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
-use skep_fair::{FairPool, Permit, PoolLimits};
+use parking_lot::Mutex;
+use skep_fair::{FairPool, Permit};
+use skep_shares::Ledger;
 
-/// Concurrent image pulls of one namespace on a node. All together have eight times as many.
-/// Further ones wait.
-#[doc(alias = "limit")]
-const NAMESPACE_PULLS_MAX: usize = 16;
-/// Concurrent calls of one namespace to create or start a container on a node. All together have
-/// four times as many. Further ones wait.
-#[doc(alias = "limit")]
-const NAMESPACE_STARTS_MAX: usize = 16;
-/// The Secrets and ConfigMaps of one namespace that a node watches. All together have three times
-/// as many. Further ones are read once a minute, and for each start while the API is up.
-#[doc(alias = "limit")]
-const NAMESPACE_WATCHES_MAX: usize = 300;
+pub(crate) static PULLS: Pool = Pool::new(skep_shares::IMAGE_PULLS);
+pub(crate) static PULLS_OF_IMAGE: Pool = Pool::new(skep_shares::PULLS_OF_IMAGE);
+pub(crate) static STARTS: Pool = Pool::new(skep_shares::CONTAINER_STARTS);
+pub(crate) static PAYLOADS: Pool = Pool::new(skep_shares::VOLUME_PAYLOADS);
+pub(crate) static OBJECT_LISTS: Pool = Pool::new(skep_shares::OBJECT_LISTS);
+pub(crate) static RSA_KEYS: Pool = Pool::new(skep_shares::RSA_KEYS);
 
-pub(crate) static PULLS: Pool = Pool::new::<{ 8 * NAMESPACE_PULLS_MAX }, NAMESPACE_PULLS_MAX>();
-/// By namespace and image, so that the replicas of one workload leave pulls to the others.
-pub(crate) static PULLS_OF_IMAGE: Pool = Pool::new::<{ usize::MAX }, { NAMESPACE_PULLS_MAX / 4 }>();
-pub(crate) static STARTS: Pool = Pool::new::<{ 4 * NAMESPACE_STARTS_MAX }, NAMESPACE_STARTS_MAX>();
-/// The payloads of generated volumes that are in memory.
-pub(crate) static PAYLOADS: Pool = Pool::new::<4, 2>();
-pub(crate) static OBJECT_WATCHES: Pool =
-    Pool::new::<{ 3 * NAMESPACE_WATCHES_MAX }, NAMESPACE_WATCHES_MAX>();
-/// The lists that precede these watches.
-pub(crate) static OBJECT_LISTS: Pool = Pool::new::<16, 4>();
-/// RSA keys take seconds of CPU time.
-pub(crate) static RSA_KEYS: Pool = Pool::new::<1, 1>();
+/// The watches of each namespace. They last for minutes, so nobody waits for one.
+static OBJECT_WATCHES: LazyLock<Mutex<Ledger<String>>> =
+    LazyLock::new(|| Mutex::new(Ledger::new(skep_shares::OBJECT_WATCHES)));
 
 /// A pool that refuses nobody: the limits of pods bound its waiters.
-pub(crate) struct Pool(LazyLock<FairPool>);
+pub(crate) struct Pool {
+    limits: skep_shares::Pool,
+    pool: OnceLock<FairPool>,
+}
+
+/// A watch of a Secret or a ConfigMap, which is charged to its namespace until it is dropped.
+pub(crate) struct WatchPermit(String);
 
 impl Pool {
-    const fn new<const TOTAL: usize, const NAMESPACE: usize>() -> Self {
-        Self(LazyLock::new(|| {
-            FairPool::new(PoolLimits {
-                permits: TOTAL,
-                tenant_permits: NAMESPACE,
-                tenant_waiters: usize::MAX,
-            })
-        }))
+    const fn new(limits: skep_shares::Pool) -> Self {
+        Self {
+            limits,
+            pool: OnceLock::new(),
+        }
     }
 
     /// Waits for the namespace's turn, which lasts until the result is dropped.
     pub(crate) async fn acquire(&self, namespace: &str) -> Option<Permit> {
-        self.0.acquire(namespace).await.ok()
+        let pool = self.pool.get_or_init(|| FairPool::new(self.limits));
+        pool.acquire(namespace).await.ok()
+    }
+}
+
+impl WatchPermit {
+    /// `None` if the namespace has used up its share.
+    pub(crate) fn take(namespace: &str) -> Option<Self> {
+        let is_taken = OBJECT_WATCHES.lock().take(namespace.to_owned(), 1);
+        is_taken.then(|| Self(namespace.to_owned()))
+    }
+}
+
+impl Drop for WatchPermit {
+    fn drop(&mut self) {
+        OBJECT_WATCHES.lock().release(&self.0, 1);
     }
 }

@@ -42,15 +42,6 @@ use crate::pod::PodWorkers;
 #[doc(alias = "limit")]
 const CONNECTIONS_MAX: usize = 8_192;
 
-/// Requests and streams in progress on the kubelet API, and at most 1/16 of the limit of open
-/// files. A quarter is reserved for the control plane. Further ones get 429.
-#[doc(alias = "limit")]
-const REQUESTS_MAX: usize = 4_096;
-
-/// Requests and streams of one user who connects to the kubelet API directly. Further ones get 429.
-#[doc(alias = "limit")]
-const USER_REQUESTS_MAX: usize = 256;
-
 /// Concurrent token reviews of the kubelet API. Further requests wait, so that unauthenticated
 /// clients cannot use up the node's share of the API server.
 #[doc(alias = "limit")]
@@ -88,8 +79,8 @@ pub(crate) async fn run(
 ) {
     let requests = Quota::new(
         "kubelet requests",
-        within_file_limit(REQUESTS_MAX, 16),
-        USER_REQUESTS_MAX,
+        within_file_limit(skep_shares::KUBELET_REQUESTS.total, 16),
+        skep_shares::KUBELET_REQUESTS.owner,
     );
     let token_reviews = Arc::new(Semaphore::new(TOKEN_REVIEWS_MAX));
     let client = context.client.clone();

@@ -1,6 +1,7 @@
 //! Per-address leader election: the node that holds an address's Lease owns it (ADR 276).
 //!
 //! Such a Lease is never renewed. Each holder renews one Lease of its own instead, its heartbeat.
+//! An address passes to another node in one write, so a store that refuses writes moves none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -16,21 +17,13 @@ use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{Config, watcher};
 use kube::{Api, ResourceExt as _};
 use skep_clock::InstantExt as _;
+use skep_netmodel::election::{HEARTBEAT_PREFIX, LABEL, NAMESPACE, VIA, lease_address, lease_name};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::inputs::{Listing, Update};
-
-pub(crate) const NAMESPACE: &str = "kube-node-lease";
-/// The label of both kinds of Leases.
-const LABEL: &str = "skep.io/address-election";
-/// Lease name prefixes. The API server lets nodes write no other Leases.
-const ADDRESS_PREFIX: &str = "address.skep.io.";
-pub(crate) const HEARTBEAT_PREFIX: &str = "heartbeat.skep.io.";
-/// An annotation: an address of each of the holder's pod CIDRs.
-const VIA: &str = "skep.io/via";
 
 const TICK: Duration = Duration::from_millis(100);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(400);
@@ -49,8 +42,8 @@ pub(crate) struct Holder {
     pub(crate) node: String,
     /// An address in its pod CIDR of that family.
     pub(crate) via: Option<IpAddr>,
-    /// The Lease's UID.
-    uid: Option<String>,
+    /// The Lease's resource version.
+    version: Option<String>,
 }
 
 /// `None` until the Leases are listed.
@@ -61,7 +54,7 @@ enum Action {
     Heartbeat,
     Acquire(IpAddr),
     Release(IpAddr),
-    /// Releases a dead holder's addresses that this node wants.
+    /// Takes over a dead holder's addresses that this node wants.
     Check(String),
 }
 
@@ -150,19 +143,21 @@ impl Candidate {
                         .as_ref()
                         .and_then(|spec| Some((spec.holder_identity.clone()?, Instant::now()))),
                 );
-                if let Some((address, holder)) = decode(&lease) {
-                    self.holders.send_modify(|all| {
-                        drop(all.get_or_insert_default().insert(address, holder));
-                    });
-                }
+                self.set_holder(&lease, decode(&lease).map(|(_, holder)| holder));
             }
-            Update::Delete(lease) => {
-                if let Some((address, _)) = decode(&lease) {
-                    self.holders
-                        .send_modify(|all| drop(all.get_or_insert_default().remove(&address)));
-                }
-            }
+            Update::Delete(lease) => self.set_holder(&lease, None),
         }
+    }
+
+    fn set_holder(&self, lease: &Lease, holder: Option<Holder>) {
+        let Some(address) = lease_address(&lease.name_any()) else {
+            return;
+        };
+        self.holders.send_modify(|all| {
+            let all = all.get_or_insert_default();
+            all.remove(&address);
+            all.extend(holder.map(|holder| (address, holder)));
+        });
     }
 
     async fn apply(self, action: Action) -> Action {
@@ -184,7 +179,10 @@ impl Candidate {
             Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => {}
             Ok(Err(error)) => {
                 tracing::warn!(?action, %error, "failed to write an address election Lease");
-                sleep(HEARTBEAT_TIMEOUT).await;
+                // Once writes work again, a late heartbeat would look like a dead holder.
+                if action != Action::Heartbeat {
+                    sleep(HEARTBEAT_TIMEOUT).await;
+                }
             }
             // After a timeout, the next plan repeats the action if it is still needed.
             Ok(Ok(())) | Err(_) => {}
@@ -246,31 +244,54 @@ impl Candidate {
     }
 
     async fn acquire(&self, address: IpAddr) -> kube::Result<()> {
-        sleep(Duration::from_millis(
-            RandomState::new().hash_one(address) % JITTER_MS,
-        ))
-        .await;
-        // Another node may have won during the jitter.
-        if self
-            .holders
-            .borrow()
-            .iter()
-            .any(|all| all.contains_key(&address))
-        {
+        if self.version_after_jitter(address).await.is_some() {
             return Ok(());
         }
-        self.api()
-            .create(&PostParams::default(), &self.lease(lease_name(address)))
+        let api = self.api();
+        let name = lease_name(address);
+        match api
+            .create(&PostParams::default(), &self.lease(name.clone()))
             .await
-            .map(drop)
+        {
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            created => return created.map(drop),
+        }
+
+        // Usually another node was quicker. But a Lease that the election cannot see, or that names
+        // no holder, would keep the address from everybody.
+        let found = api.get(&name).await?;
+        if found.labels().contains_key(LABEL) && decode(&found).is_some() {
+            return Ok(());
+        }
+        tracing::warn!(%address, "replacing a malformed address election Lease");
+        self.replace(address, found.resource_version()).await
     }
 
-    /// Releases a node's addresses if its heartbeat has not changed between two reads.
-    /// Both reads must succeed: while the API server is unreachable, no node can renew.
+    /// The version of an address's Lease after a random delay, in which another node may win.
+    async fn version_after_jitter(&self, address: IpAddr) -> Option<String> {
+        let jitter_ms = RandomState::new().hash_one(address) % JITTER_MS;
+        sleep(Duration::from_millis(jitter_ms)).await;
+        let holders = self.holders.borrow();
+        holders.as_ref()?.get(&address)?.version.clone()
+    }
+
+    /// Becomes the holder, unless the Lease has changed since this version.
+    async fn replace(&self, address: IpAddr, version: Option<String>) -> kube::Result<()> {
+        let name = lease_name(address);
+        let mut lease = self.lease(name.clone());
+        lease.metadata.resource_version = version;
+        let api = self.api();
+        api.replace(&name, &PostParams::default(), &lease).await?;
+        Ok(())
+    }
+
+    /// Takes over a node's addresses if its heartbeat has not changed between two reads. This node's
+    /// own heartbeat must succeed first: while the API server takes no writes, no node can renew.
     async fn check(&self, node: &str) -> kube::Result<()> {
         let api = self.api();
         let name = format!("{HEARTBEAT_PREFIX}{node}");
         let mut owned = self.owned_by(node);
+        self.renew_heartbeat().await?;
         let first = api.get_opt(&name).await?;
         sleep(HEARTBEAT_TIMEOUT).await;
         if api.get_opt(&name).await? != first {
@@ -281,9 +302,15 @@ impl Candidate {
         tracing::info!(
             node,
             addresses = owned.len(),
-            "node missed its heartbeats; releasing its addresses"
+            "node missed its heartbeats; taking over its addresses"
         );
-        self.delete(owned).await
+        let each = owned.into_iter().map(async |(address, version)| {
+            if self.version_after_jitter(address).await != version {
+                return Ok(());
+            }
+            self.replace(address, version).await
+        });
+        join_all(each).await.into_iter().collect()
     }
 
     fn owned_by(&self, node: &str) -> Vec<(IpAddr, Option<String>)> {
@@ -292,16 +319,16 @@ impl Candidate {
             .iter()
             .flatten()
             .filter(|(_, holder)| holder.node == node);
-        own.map(|(address, holder)| (*address, holder.uid.clone()))
+        own.map(|(address, holder)| (*address, holder.version.clone()))
             .collect()
     }
 
     async fn delete(&self, leases: Vec<(IpAddr, Option<String>)>) -> kube::Result<()> {
-        let each = leases.into_iter().map(async |(address, uid)| {
-            // The UID keeps a late request from deleting the next holder's Lease.
+        let each = leases.into_iter().map(async |(address, resource_version)| {
+            // The version keeps a late request from deleting the next holder's Lease.
             let params = DeleteParams::default().preconditions(Preconditions {
-                uid,
-                resource_version: None,
+                uid: None,
+                resource_version,
             });
             self.api()
                 .delete(&lease_name(address), &params)
@@ -336,24 +363,8 @@ fn plan(
     actions
 }
 
-/// IPv6 addresses are written in full, because a name cannot contain colons or end in a dash.
-fn lease_name(address: IpAddr) -> String {
-    match address {
-        IpAddr::V4(address) => format!("{ADDRESS_PREFIX}{address}"),
-        IpAddr::V6(address) => format!(
-            "{ADDRESS_PREFIX}{}",
-            address.segments().map(|part| format!("{part:x}")).join("-")
-        ),
-    }
-}
-
 fn decode(lease: &Lease) -> Option<(IpAddr, Holder)> {
-    let address: IpAddr = lease
-        .name_any()
-        .strip_prefix(ADDRESS_PREFIX)?
-        .replace('-', ":")
-        .parse()
-        .ok()?;
+    let address = lease_address(&lease.name_any())?;
     let mut via = lease
         .annotations()
         .get(VIA)?
@@ -365,7 +376,7 @@ fn decode(lease: &Lease) -> Option<(IpAddr, Holder)> {
         Holder {
             node: lease.spec.as_ref()?.holder_identity.clone()?,
             via,
-            uid: lease.uid(),
+            version: lease.resource_version(),
         },
     ))
 }

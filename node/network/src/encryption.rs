@@ -210,7 +210,7 @@ impl Encryptor {
             .values()
             .max()
             .map_or(0, |latest| latest.saturating_add(1));
-        let now = jiff::Timestamp::now().as_second().max(after_all);
+        let now = skep_wallclock::now().as_second().max(after_all);
         self.keys = status.keys.clone().map(|key| {
             let key = key?;
             Some(PublicKey {
@@ -232,7 +232,7 @@ impl Encryptor {
                 is_over.then_some((usize::from(second.created_s <= first.created_s), false))
             }
             [Some(key), None] | [None, Some(key)] => {
-                let is_old = jiff::Timestamp::now()
+                let is_old = skep_wallclock::now()
                     .as_second()
                     .saturating_sub(key.created_s)
                     >= KEY_AGE_MAX_S;

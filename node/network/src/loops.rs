@@ -3,15 +3,17 @@
 //! A loop is a row in [`LOOPS`] and a function that connects it to its inputs. What that function
 //! captures outlives a restart of the loop. Each run rebuilds everything else.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::Node;
+use skep_bpf::Datapath;
 use skep_bpf::Phase;
 use skep_informer::{EventType, Feed, Recorder};
 use skep_netmodel::{NodeIdentity, ZONE};
-use skep_netstream::Watched;
 use skep_netstream::v1::Kind;
+use skep_netstream::{Addressing, Watched};
 use skep_supervisor::Tasks;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -591,7 +593,13 @@ fn start_dns(wiring: &mut Wiring<'_>) -> Result<()> {
 fn start_watches(wiring: &mut Wiring<'_>) -> Result<()> {
     let client = wiring.client.clone();
     let replica = wiring.watches()?.replica.clone();
-    let cluster_cidrs = wiring.options.standalone.cluster_cidr.clone();
+    let datapath = wiring.node.datapath()?;
+    let ranges = Addressing {
+        pod_ranges: wiring.options.standalone.cluster_cidr.clone(),
+        service_ranges: wiring.options.service_cidrs.clone(),
+        uses_pod_cidrs: wiring.options.mode.has_pod_network(),
+        internal_ips: Vec::new(),
+    };
     let kinds = if wiring.options.mode.has_pod_network() {
         Watched::All
     } else {
@@ -601,12 +609,23 @@ fn start_watches(wiring: &mut Wiring<'_>) -> Result<()> {
     wiring.spawn(move |stop| {
         let client = client.clone();
         let replica = replica.clone();
-        let cluster_cidrs = cluster_cidrs.clone();
+        let addressing = Addressing {
+            internal_ips: internal_ips(&datapath),
+            ..ranges.clone()
+        };
         stop.run_until_cancelled_owned(async move {
-            skep_netstream::follow_watches(&client, &replica, &cluster_cidrs, kinds).await;
+            skep_netstream::follow_watches(&client, &replica, addressing, kinds).await;
         })
     });
     Ok(())
+}
+
+/// The addresses of nodes in the kernel, with their names. Without them, it is only unknown who had
+/// an address first.
+fn internal_ips(datapath: &Datapath) -> Vec<(IpAddr, String)> {
+    let rows = datapath.inspect().remotes().unwrap_or_default().into_iter();
+    let hosts = rows.filter(|row| row.prefix.prefix_len() == row.prefix.max_prefix_len());
+    hosts.map(|row| (row.prefix.addr(), row.name)).collect()
 }
 
 #[cfg(test)]

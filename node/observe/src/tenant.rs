@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use futures::stream::BoxStream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use tonic::{Code, Status};
 
 use self::flows::Streams;
@@ -20,10 +20,6 @@ use self::scope::Scope;
 use crate::status::{blocking, internal};
 use crate::{InspectService, Query, read, v1};
 
-/// Requests for `pods/network` of one namespace that wait on a node. The node serves one at a time,
-/// and is idle for as long as it took. Further ones get 429.
-#[doc(alias = "limit")]
-const WAITING_MAX: usize = 8;
 const TURN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The size of a node's response for `pods/network`. A larger one is an error.
 #[doc(alias = "limit")]
@@ -39,11 +35,7 @@ pub(crate) struct TenantService {
 
 impl TenantService {
     pub(crate) fn new(service: InspectService) -> Self {
-        let turns = FairPool::new(PoolLimits {
-            permits: 1,
-            tenant_permits: 1,
-            tenant_waiters: WAITING_MAX,
-        });
+        let turns = FairPool::new(skep_shares::TENANT_INSPECTIONS);
         Self {
             service,
             turns,

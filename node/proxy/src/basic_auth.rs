@@ -10,7 +10,7 @@ use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use skep_ingress_annotations::{BasicAuth, Hash};
 
 use crate::access::retry_later;
@@ -26,13 +26,7 @@ const CREDENTIALS_BYTES_MAX: usize = 384;
 const VERIFIED_MAX: usize = 4_096;
 
 /// Limits the hashing of one namespace to one CPU, which leaves one for the others.
-static HASHING: LazyLock<FairPool> = LazyLock::new(|| {
-    FairPool::new(PoolLimits {
-        permits: 2,
-        tenant_permits: 1,
-        tenant_waiters: 4_096,
-    })
-});
+static HASHING: LazyLock<FairPool> = LazyLock::new(|| FairPool::new(skep_shares::PASSWORD_HASHES));
 
 /// The state of an Ingress with basic authentication.
 #[derive(Default)]

@@ -13,7 +13,6 @@ use http::{Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
-use skep_fair::PoolLimits;
 use skep_httproute::{CanaryChoice, Compiled, Matched, Origin, Socket, Target};
 use skep_ingress_annotations::{Variables, cookie};
 
@@ -27,15 +26,6 @@ use crate::upload::Upload;
 use crate::upstream::{Dial, Head, Pool};
 use crate::{access, headers};
 
-/// Mirrored requests in progress in an ingress proxy, and a quarter of that for one namespace. As
-/// many again can wait. Further ones are not mirrored.
-#[doc(alias = "limit")]
-const MIRRORS_MAX: usize = 1_024;
-pub(crate) const MIRRORS: PoolLimits = PoolLimits {
-    permits: MIRRORS_MAX,
-    tenant_permits: MIRRORS_MAX / 4,
-    tenant_waiters: MIRRORS_MAX / 4,
-};
 /// The timeout of a mirrored request. Then it is canceled.
 #[doc(alias = "limit")]
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -501,7 +491,12 @@ impl Routed<'_> {
         let proxy = self.proxy;
         let pool = self.pool;
         let route = self.matched.compiled();
-        let Some(room) = route.state.route.mirrors.take(MIRRORS_MAX / 4) else {
+        let Some(room) = route
+            .state
+            .route
+            .mirrors
+            .take(skep_shares::MIRRORS.owner_permits)
+        else {
             return skep_https::count_refusal("ingress mirrors", "full");
         };
 

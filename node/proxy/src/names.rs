@@ -11,20 +11,11 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use ipnet::IpNet;
 use parking_lot::{Mutex, RwLock};
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 
 use crate::endpoints::Candidates;
 use crate::protocol::ClusterAddress;
 
-/// DNS lookups in progress in an ingress proxy, and an eighth of that for one namespace. Up to 256
-/// more of a namespace wait; the requests for further ones get 500.
-#[doc(alias = "limit")]
-const LOOKUPS_MAX: usize = 64;
-const LOOKUPS: PoolLimits = PoolLimits {
-    permits: LOOKUPS_MAX,
-    tenant_permits: LOOKUPS_MAX / 8,
-    tenant_waiters: 256,
-};
 const ADDRESSES_MAX: usize = 16;
 const NAME_TTL: Duration = Duration::from_secs(30);
 const FAILED_NAME_TTL: Duration = Duration::from_secs(2);
@@ -45,7 +36,7 @@ impl Names {
     pub(crate) fn new() -> Self {
         Self {
             cluster: RwLock::default(),
-            lookups: FairPool::new(LOOKUPS),
+            lookups: FairPool::new(skep_shares::PROXY_LOOKUPS),
             known: Mutex::default(),
         }
     }
@@ -227,7 +218,7 @@ mod tests {
     async fn a_namespace_does_not_wait_for_the_lookups_of_another() {
         let names = Names::new();
         let _held = futures::future::join_all(
-            (0..LOOKUPS.tenant_permits).map(|_| names.lookups.acquire("a")),
+            (0..skep_shares::PROXY_LOOKUPS.owner_permits).map(|_| names.lookups.acquire("a")),
         )
         .await;
         assert!(

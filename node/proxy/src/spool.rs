@@ -13,8 +13,9 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use skep_https::{Source, within_file_limit};
+use skep_shares::{CLIENT_UPLOAD_MEMORY, Ledger, UPLOAD_MEMORY};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::confine::BODY_DIR;
@@ -32,14 +33,10 @@ const DISK_BYTES_MAX: u64 = 32 << 30;
 /// They are shared like the bytes.
 #[doc(alias = "limit")]
 const FILES_MAX: usize = 16_384;
+/// A shorter body fits into the buffer that its connection has anyway, and is not charged.
+const FREE_BODY_BYTES: u64 = 4 << 10;
 const NAMESPACE_DIVISOR: u64 = 2;
 const CLIENT_DIVISOR: u64 = 3;
-/// Each waiter is a request in progress, which have their own limit.
-const THREADS: PoolLimits = PoolLimits {
-    permits: 16,
-    tenant_permits: 4,
-    tenant_waiters: usize::MAX,
-};
 
 /// Disk usage, or a limit for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,11 +45,18 @@ struct Amount {
     files: u64,
 }
 
-/// The disk budget and the threads that all buffered bodies share.
+/// The memory, the disk budget and the threads that all buffered bodies share.
 pub(crate) struct Spools {
+    memory: Mutex<Memory>,
     usage: Mutex<Usage>,
     files_max: u64,
     threads: FairPool,
+}
+
+/// The bytes of memory that bodies are charged.
+struct Memory {
+    namespaces: Ledger<Arc<str>>,
+    clients: Ledger<Source>,
 }
 
 #[derive(Default)]
@@ -75,6 +79,8 @@ pub(crate) struct Spool {
     spools: &'static Spools,
     namespace: Arc<str>,
     client: Source,
+    /// The bytes of [`Memory`] that it holds.
+    charged: u64,
     /// Whether the body can be streamed instead. Then it leaves room for those that cannot.
     is_optional: bool,
     /// The file, once the body needs one. Only blocking threads lock it.
@@ -101,6 +107,8 @@ pub(crate) enum Full {
     Size,
     #[error("too many request bodies are being buffered")]
     Budget,
+    #[error("too many request bodies are being received")]
+    Memory,
     #[error("failed to buffer the request body")]
     Disk(#[from] io::Error),
 }
@@ -109,28 +117,52 @@ impl Spools {
     pub(crate) fn new() -> Self {
         let files_max = within_file_limit(FILES_MAX, 8) as u64;
         Self {
+            memory: Mutex::new(Memory {
+                namespaces: Ledger::new(UPLOAD_MEMORY),
+                clients: Ledger::new(CLIENT_UPLOAD_MEMORY),
+            }),
             usage: Mutex::default(),
             files_max,
-            threads: FairPool::new(THREADS),
+            threads: FairPool::new(skep_shares::UPLOAD_THREADS),
         }
     }
 
+    /// Charges the memory for a body, before any of it is read. `len` is its `Content-Length`.
     pub(crate) fn start(
         &'static self,
         namespace: &str,
         client: Source,
-        is_optional: bool,
-    ) -> Spool {
-        Spool {
+        len: Option<u64>,
+    ) -> Result<Spool, Full> {
+        let namespace = Arc::from(namespace);
+        let charged = match len.unwrap_or(u64::MAX) {
+            ..=FREE_BODY_BYTES => 0,
+            // The connection's read buffer grows to the size of the tail.
+            len => 2 * len.min(MEMORY_BYTES_MAX as u64),
+        };
+        if charged > 0 && !self.memory.lock().take(&namespace, client, charged) {
+            return Err(Full::Memory);
+        }
+
+        Ok(Spool {
             spools: self,
-            namespace: namespace.into(),
+            namespace,
             client,
-            is_optional,
+            charged,
+            is_optional: len.is_some(),
             stored: None,
             stored_len: 0,
             tail: Arc::default(),
             reading: None,
-        }
+        })
+    }
+}
+
+impl Memory {
+    fn take(&mut self, namespace: &Arc<str>, client: Source, bytes: u64) -> bool {
+        self.clients.has_room(&client, bytes)
+            && self.namespaces.take(Arc::clone(namespace), bytes)
+            && self.clients.take(client, bytes)
     }
 }
 
@@ -225,6 +257,12 @@ impl Spool {
 
 impl Drop for Spool {
     fn drop(&mut self) {
+        if self.charged > 0 {
+            let mut memory = self.spools.memory.lock();
+            memory.namespaces.release(&self.namespace, self.charged);
+            memory.clients.release(&self.client, self.charged);
+        }
+
         // Closing a large file takes a while.
         if let Some(stored) = self.stored.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
@@ -378,6 +416,29 @@ mod tests {
             usage.release(&accounts(("b", 3)), amount(10, 10));
             assert_eq!((usage.total, usage.accounts.len()), (amount(30, 30), 3));
         }
+    }
+
+    #[test]
+    fn unfinished_uploads_use_up_only_the_memory_of_their_client_and_namespace() {
+        let spools: &'static Spools = Box::leak(Box::new(Spools::new()));
+        let start = |namespace, host: u8, len| {
+            let client = std::net::IpAddr::from([192, 0, 2, host]).into();
+            spools.start(namespace, client, len).ok()
+        };
+        let fill = |host| Vec::from_iter(std::iter::from_fn(|| start("a", host, None)));
+
+        let first = fill(1);
+        assert_eq!(first.len(), 1_024);
+        assert!(start("b", 1, Some(FREE_BODY_BYTES + 1)).is_none());
+        assert!(start("a", 1, Some(FREE_BODY_BYTES)).is_some());
+        assert!(start("a", 2, None).is_some());
+
+        let others = Vec::from_iter((2..100).flat_map(fill));
+        assert_eq!(first.len() + others.len(), 3_072);
+        assert!(start("b", 100, None).is_some());
+
+        drop((first, others));
+        assert_eq!(spools.memory.lock().clients.used(), 0);
     }
 
     #[test]

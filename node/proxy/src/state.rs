@@ -16,7 +16,6 @@ use crate::access_log::AccessLog;
 use crate::basic_auth::Passwords;
 use crate::endpoints::Endpoints;
 use crate::exchange::Counters;
-use crate::forward::MIRRORS;
 use crate::limiter::Limiter;
 use crate::names::Names;
 use crate::spool::Spools;
@@ -118,7 +117,7 @@ impl Proxy {
                 &CancellationToken::new(),
             ),
             open: TaskTracker::new(),
-            mirrors: FairPool::new(MIRRORS),
+            mirrors: FairPool::new(skep_shares::MIRRORS),
             spools: Spools::new(),
             access_log: AccessLog::default(),
             requests: Quota::public("ingress requests", requests_max),

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use http::StatusCode;
 use http::request::Parts;
 use parking_lot::{RwLock, RwLockReadGuard};
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use skep_httproute::{MATCH_STEPS_MAX, Matched, Open, Table, Unrouted};
 
 use crate::access::retry_later;
@@ -16,10 +16,6 @@ use crate::state::State;
 
 /// The steps of matching that a request gets on a worker: about what forwarding it takes.
 const WORKER_STEPS: usize = 1 << 13;
-/// Requests for one namespace that wait in an ingress proxy because their rules are expensive to
-/// match. Further ones get 503.
-#[doc(alias = "limit")]
-const MATCH_WAITERS_MAX: usize = 1_024;
 
 /// Two copies of the table, which share their parts. Requests read one while the other changes, so
 /// they never wait for a change.
@@ -34,11 +30,7 @@ impl Tables {
     /// A namespace gets half as many threads for expensive lookups as there are `workers`.
     pub(crate) fn new(workers: usize) -> Self {
         let permits = workers.max(2);
-        let slow = FairPool::new(PoolLimits {
-            permits,
-            tenant_permits: permits / 2,
-            tenant_waiters: MATCH_WAITERS_MAX,
-        });
+        let slow = FairPool::new(skep_shares::SLOW_MATCHES.with_permits(permits));
         Self {
             copies: Default::default(),
             active: AtomicUsize::new(0),

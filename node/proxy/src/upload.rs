@@ -161,7 +161,8 @@ impl Upload {
             return Ok(());
         }
 
-        let mut spool = Box::new(spools.start(namespace, client.into(), len.is_some()));
+        let spool = spools.start(namespace, client.into(), len);
+        let mut spool = Box::new(spool.map_err(|full| refuse(&full, namespace))?);
         // The spool has the frames, so they need not be kept a second time.
         source.lock().kept = None;
         while !self.is_complete() {
@@ -269,6 +270,7 @@ fn refuse(full: &Full, namespace: &str) -> Local {
     let reason = match full {
         Full::Size => "size",
         Full::Budget => "full",
+        Full::Memory => "memory",
         Full::Disk(_) => "disk",
     };
 
@@ -289,6 +291,7 @@ fn refuse(full: &Full, namespace: &str) -> Local {
             text,
             ..StatusCode::PAYLOAD_TOO_LARGE.into()
         },
+        Full::Memory => retry_later(StatusCode::SERVICE_UNAVAILABLE, Some(format!("{full}\n"))),
         _ => retry_later(StatusCode::SERVICE_UNAVAILABLE, text),
     }
 }

@@ -110,6 +110,6 @@ annotations:
   - kinds: [Lease, ConfigMap]
     prefix: ""
     groups:
-      - {apiserver.skep.io/address: <address>, network.skep.io/report: <any>, skep.io/via: <any>}
+      - {apiserver.skep.io/address: <address>, network.skep.io/report: <any>, skep.io/charged-to: <any>, skep.io/via: <any>}
       - {network.skep.io/older-nodes-until: <any>}
       - {skep.io/ca-rotation: <any>, skep.io/previous-token-sha256: <any>}

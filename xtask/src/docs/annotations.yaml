@@ -86,4 +86,5 @@
     skep.io/previous-token-sha256: ["Secret", "The hash of a service account token that a rotation replaced."]
     skep.io/restarts-of-all-containers: ["Container, in the runtime", "How often all of the pod's containers were restarted together."]
     skep.io/rollout: ["Pod template", "Triggers the rollouts of `skep bench cluster`."]
+    skep.io/charged-to: ["Any object", "The node or join token whose [share of the store](shares.md#the-store) the object uses. Only the API server sets it."]
     skep.io/via: ["Lease", "An address in each pod CIDR of the elected node."]

@@ -6,6 +6,16 @@ use anyhow::{Context, Result, bail};
 
 const MARKER: &str = r#"#[doc(alias = "limit")]"#;
 
+/// Units with their sizes, the largest first.
+type Units = &'static [(u64, &'static str)];
+
+pub(super) const SIZES: Units = &[
+    (1 << 30, " GiB"),
+    (1 << 20, " MiB"),
+    (1 << 10, " KiB"),
+    (1, " bytes"),
+];
+
 /// The page's sections, and the source directories of each. The first match counts.
 const SECTIONS: [(&str, &[&str]); 7] = [
     ("Connections", &["lib/https", "lib/streaming"]),
@@ -91,21 +101,15 @@ fn rows(path: &str, source: &str) -> Result<String> {
     Ok(rows)
 }
 
-/// The value in the largest unit that divides it. The unit follows from the type or the name.
+/// The value with its unit, which follows from the type or the name.
 fn value(name: &str, expression: &str) -> Result<String> {
     const MINUTE: u64 = 60_000;
-    const TIMES: &[(u64, &str)] = &[
+    const TIMES: Units = &[
         (365 * 24 * 60 * MINUTE, " years"),
         (60 * MINUTE, " h"),
         (MINUTE, " min"),
         (1000, " s"),
         (1, " ms"),
-    ];
-    const SIZES: &[(u64, &str)] = &[
-        (1 << 30, " GiB"),
-        (1 << 20, " MiB"),
-        (1 << 10, " KiB"),
-        (1, " bytes"),
     ];
     let (number, units) = match expression.strip_prefix("Duration::from_") {
         Some(call) => match call.split_at(call.find('(').unwrap_or(0)) {
@@ -118,9 +122,14 @@ fn value(name: &str, expression: &str) -> Result<String> {
             if name.contains("BYTES") { SIZES } else { &[] },
         ),
     };
+    Ok(in_units(number, units))
+}
+
+/// A number in the largest unit that divides it.
+pub(super) fn in_units(number: u64, units: Units) -> String {
     let (size, unit) = units
         .iter()
-        .find(|(size, _)| number % size == 0)
+        .find(|(size, _)| number.is_multiple_of(*size))
         .unwrap_or(&(1, ""));
     let digits = (number / size).to_string().into_bytes();
     let groups: Vec<_> = digits
@@ -128,7 +137,7 @@ fn value(name: &str, expression: &str) -> Result<String> {
         .rev()
         .map(String::from_utf8_lossy)
         .collect();
-    Ok(groups.join(",") + unit)
+    groups.join(",") + unit
 }
 
 /// Integer literals with `<<`, `+`, `-`, `*` and parentheses.

@@ -9,10 +9,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use jiff::{SignedDuration, Timestamp};
+use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
+use skep_netmodel::ownership::{
+    Claim, Holder, NODE_INTERNAL_IPS_MAX, Owners, check_claim, is_unicast,
+};
 use skep_netmodel::port_ranges;
 use skep_netmodel::slice::Slice;
 use skep_registry::{FieldError, FieldErrorKind, Object, typed_ref};
@@ -31,9 +34,6 @@ const EXTERNAL_IPS: &str = "spec.externalIPs";
 const HOW_TO_GRANT: &str = "an administrator can add the address to the servers' --external-ip-cidrs, or grant the verb \
     \"use\" on the resource \"services/externalips\" with a ClusterRole and a ClusterRoleBinding";
 
-/// The InternalIPs that a node can report for itself. A status with more is refused.
-#[doc(alias = "limit")]
-const NODE_INTERNAL_IPS_MAX: usize = 4;
 /// The addresses of all types that a node can report for itself. A status with more is refused.
 #[doc(alias = "limit")]
 const NODE_ADDRESSES_MAX: usize = 32;
@@ -61,8 +61,7 @@ pub(super) fn check(
         let name = &attributes.target.name;
         let claims = Claims::of(node);
         check_address_syntax(node, old.and_then(typed_ref))
-            .and_then(|()| check_node_addresses(admission, name, &claims, &previous))
-            .and_then(|()| check_keys(admission, name, &claims, &previous))
+            .and_then(|()| check_node(admission, name, &claims, &previous))
             .and_then(|()| check_provider_id(admission, name, &claims, &previous))
     } else {
         Ok(())
@@ -297,8 +296,6 @@ fn check_address_syntax(new: &Node, old: Option<&Node>) -> Result<(), String> {
                  {NODE_ADDRESSES_MAX} addresses in total"
             ));
         }
-        let is_unicast =
-            |ip: IpAddr| ip == ip.to_canonical() && !ip.is_unspecified() && !ip.is_multicast();
         if matches!(*kind, "InternalIP" | "ExternalIP") && !text.parse().is_ok_and(is_unicast) {
             return Err(format!(
                 "status.addresses: the {kind} \"{text:.64}\" must be a unicast IP address, and not IPv4-mapped"
@@ -310,7 +307,7 @@ fn check_address_syntax(new: &Node, old: Option<&Node>) -> Result<(), String> {
 
 fn is_ready(node: &Claims) -> bool {
     node.ready_at
-        .is_some_and(|at| Timestamp::now().duration_since(at) < STATUS_AGE_MAX)
+        .is_some_and(|at| skep_wallclock::now().duration_since(at) < STATUS_AGE_MAX)
 }
 
 /// A cloud gives a node the addresses of the instance that its provider ID names.
@@ -323,77 +320,64 @@ fn check_provider_id(
     if new.provider_id.is_empty() || new.provider_id == previous.provider_id {
         return Ok(());
     }
-    let holder = admission
-        .holders
-        .nodes
-        .find_other(name, |of| of.provider_id == new.provider_id && is_ready(of));
-    holder.map_or(Ok(()), |other| {
+    let nodes = &admission.holders.nodes;
+    let holders = nodes.find(|of| of.provider_id == new.provider_id && is_ready(of));
+    let holder = holders.into_iter().find(|(other, _)| other != name);
+    holder.map_or(Ok(()), |(other, _)| {
         Err(format!(
             "spec.providerID: belongs to node {other:?}, which is ready"
         ))
     })
 }
 
-/// The address of a node that is not ready may have been given to another machine. With WireGuard,
-/// the address decides whose key gets a node's traffic, so it is free only once that Node is gone.
-fn check_node_addresses(
+/// Checks the addresses and keys that a Node adds.
+fn check_node(
     admission: &Admission,
     name: &str,
     new: &Claims,
     previous: &Claims,
 ) -> Result<(), String> {
-    let added: Vec<&IpAddr> = new
-        .addresses
-        .iter()
-        .filter(|address| !previous.addresses.contains(address))
-        .collect();
-    if !added.is_empty() {
-        let ranges = cluster_ranges(admission);
-        added
-            .into_iter()
-            .try_for_each(|address| check_outside(&ranges, "status.addresses", *address))?;
-    }
-    for address in new
-        .internal
-        .iter()
-        .filter(|address| !previous.internal.contains(address))
-    {
-        let holders = admission.holders.nodes.holders(*address).into_iter();
-        for (other, of) in
-            holders.filter(|(other, of)| other != name && of.internal.contains(address))
-        {
-            let why = match (is_ready(&of), of.keys.is_empty()) {
-                (true, _) => "is ready",
-                (false, false) => "has a WireGuard key; delete that Node if its machine is gone",
-                (false, true) => continue,
-            };
-            return Err(format!(
-                "status.addresses: {address} is the InternalIP of node {other:?}, which {why}"
-            ));
-        }
-    }
-    Ok(())
+    let all = |of: &Claims| -> BTreeSet<Claim> {
+        let addresses = of.addresses.iter().copied().map(Claim::Address);
+        let internal = of.internal.iter().copied().map(Claim::InternalIp);
+        let keys = of.keys.iter().cloned().map(Claim::Key);
+        addresses.chain(internal).chain(keys).collect()
+    };
+    all(new)
+        .difference(&all(previous))
+        .try_for_each(|claim| check_claim(admission, name, claim))
 }
 
-/// WireGuard has one peer for a key, so a copy would cut off the node that it belongs to.
-fn check_keys(
-    admission: &Admission,
-    name: &str,
-    new: &Claims,
-    previous: &Claims,
-) -> Result<(), String> {
-    let mut added = new.keys.iter().filter(|key| !previous.keys.contains(key));
-    let holder = added.find_map(|key| {
-        admission
-            .holders
-            .nodes
-            .find_other(name, |of| of.keys.contains(key))
-    });
-    holder.map_or(Ok(()), |other| {
-        Err(format!(
-            "metadata.annotations: the WireGuard key belongs to node {other:?}"
-        ))
-    })
+impl Owners for Admission {
+    fn range_of(&self, address: IpAddr) -> Option<(IpNet, &'static str)> {
+        let mut ranges = cluster_ranges(self).into_iter();
+        ranges.find(|(range, _)| range.contains(&address))
+    }
+
+    fn holders(&self, claim: &Claim) -> Vec<Holder> {
+        let nodes = &self.holders.nodes;
+        let found = match claim {
+            Claim::InternalIp(address) => {
+                let mut all = nodes.holders(*address);
+                all.retain(|(_, of)| of.internal.contains(address));
+                all
+            }
+            Claim::Key(key) => nodes.find(|of| of.keys.contains(key)),
+            // Pods are not indexed by address.
+            Claim::Address(_) | Claim::PodIp(_) => Vec::new(),
+        };
+        let holder = |(node, of): (String, Arc<Claims>)| Holder {
+            node,
+            is_ready: is_ready(&of),
+            has_key: !of.keys.is_empty(),
+        };
+        found.into_iter().map(holder).collect()
+    }
+
+    fn pod_cidrs(&self, node: &str) -> Option<Vec<IpNet>> {
+        let claims = self.holders.nodes.get(node).unwrap_or_default();
+        Some(claims.pod_cidrs.clone()).filter(|it| !it.is_empty() || self.allocates_pod_cidrs)
+    }
 }
 
 fn pod_ips(pod: &Pod) -> impl Iterator<Item = &String> {
@@ -448,16 +432,10 @@ fn check_pod(
                 })
             });
     }
-    if claims.pod_cidrs.is_empty() && !admission.allocates_pod_cidrs {
-        return Ok(());
-    }
-    let is_own = |ip: &&String| {
-        parse_ip(ip).is_some_and(|ip| claims.pod_cidrs.iter().any(|cidr| cidr.contains(&ip)))
-    };
-    added.find(|ip| !is_own(ip)).map_or(Ok(()), |ip| {
-        Err(format!(
-            "status.podIPs: {ip} is not in a pod CIDR of node {node:?}"
-        ))
+    added.try_for_each(|text| {
+        // Text that is no address is in no pod CIDR.
+        let address = parse_ip(text).unwrap_or(IpAddr::from([0; 4]));
+        check_claim(admission, node, &Claim::PodIp(address))
     })
 }
 

@@ -20,6 +20,7 @@ const PROVIDED_IPS: &str = "alpha.kubernetes.io/provided-node-ip";
 /// The addresses that a Node claims. A Service sets only `addresses`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Claims {
+    pub uid: String,
     /// Addresses of all types.
     pub addresses: Vec<IpAddr>,
     /// The `InternalIP` addresses, to which other nodes send pod traffic.
@@ -66,6 +67,7 @@ impl Claims {
             .iter()
             .filter_map(|slot| node.metadata.annotations.as_ref()?.get(*slot));
         Self {
+            uid: node.metadata.uid.clone().unwrap_or_default(),
             keys: keys
                 .filter_map(|text| text.split(',').next())
                 .map(str::to_owned)
@@ -186,14 +188,13 @@ impl Index {
             .collect()
     }
 
-    /// Searches all objects but `own`, for claims that change too rarely to need an index.
-    pub(crate) fn find_other(&self, own: &str, holds: impl Fn(&Claims) -> bool) -> Option<String> {
-        self.tables
-            .read()
-            .by_key
-            .iter()
-            .find(|(key, claims)| *key != own && holds(claims))
-            .map(|(key, _)| key.clone())
+    /// Searches all objects, for claims that change too rarely to need an index.
+    pub(crate) fn find(&self, holds: impl Fn(&Claims) -> bool) -> Vec<(String, Arc<Claims>)> {
+        let tables = self.tables.read();
+        let found = tables.by_key.iter().filter(|(_, claims)| holds(claims));
+        found
+            .map(|(key, claims)| (key.clone(), Arc::clone(claims)))
+            .collect()
     }
 }
 

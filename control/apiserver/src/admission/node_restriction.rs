@@ -1,11 +1,13 @@
 //! NodeRestriction (`plugin/pkg/admission/noderestriction`): a node may change only its own Node,
-//! Lease, CSINode and ResourceSlices, and the pods that are bound to it.
+//! Lease, CSINode and ResourceSlices, and the pods that are bound to it. Beyond upstream, it sets
+//! no finalizers, and what it creates for itself ends with its Node (ADR 408).
 
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::resource::v1::ResourceSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use skep_https::Credential;
 use skep_registry::{CertificateRequest, Object, typed_ref};
 
@@ -46,15 +48,16 @@ pub(super) fn admit(
         .then(|| deleted_node(admission, attributes))
         .flatten();
     let why = why
-        .or_else(|| finalized_request(attributes, object))
+        .or_else(|| added_finalizer(attributes, object))
         .or_else(|| {
-            address_lease::refusal(
-                &admission.storage.cache,
-                attributes.request.user.node()?,
-                typed_ref(object)?,
-            )
+            let node = attributes.request.user.node()?;
+            address_lease::refusal(admission, node, typed_ref(object)?)
         });
-    why.map_or(Ok(()), |why| Err(attributes.forbidden(&why)))
+    if let Some(why) = why {
+        return Err(attributes.forbidden(&why));
+    }
+    tie_to_node(admission, attributes, object);
+    Ok(())
 }
 
 pub(super) fn check_delete(
@@ -316,18 +319,52 @@ fn claim_status(
     (object.and_then(fixed) != attributes.old.and_then(fixed)).then_some(why)
 }
 
-/// A finalizer would keep a certificate request beyond its retention, the Node and the join token.
-fn finalized_request(attributes: &Attributes<'_>, object: &dyn Object) -> Option<String> {
+/// A finalizer would keep an object beyond its retention, the Node and the join token.
+fn added_finalizer(attributes: &Attributes<'_>, object: &dyn Object) -> Option<String> {
     let user = &attributes.request.user;
-    let is_refused = attributes.operation == Operation::Create
-        && &*attributes.target.served.group == "certificates.k8s.io"
-        && (user.node().is_some() || user.is_in(BOOTSTRAPPERS))
-        && object
-            .meta()
-            .finalizers
-            .as_ref()
-            .is_some_and(|finalizers| !finalizers.is_empty());
-    is_refused.then(|| format!("user \"{}\" is not allowed to set finalizers", user.name))
+    if user.node().is_none() && !user.is_in(BOOTSTRAPPERS) {
+        return None;
+    }
+    let old = attributes.old.into_iter();
+    let had = BTreeSet::from_iter(old.flat_map(|old| old.meta().finalizers.iter().flatten()));
+    let mut finalizers = object.meta().finalizers.iter().flatten();
+    let is_added = finalizers.any(|finalizer| !had.contains(finalizer));
+    is_added.then(|| format!("user \"{}\" is not allowed to set finalizers", user.name))
+}
+
+/// Makes the Node the only owner of what a node writes for itself, so that the garbage collector
+/// deletes that with the Node. Events, mirror pods and pods' certificate requests end otherwise.
+fn tie_to_node(admission: &Admission, attributes: &Attributes<'_>, object: &mut dyn Object) {
+    const OWNED: [(&str, &str); 4] = [
+        ("certificates.k8s.io", "certificatesigningrequests"),
+        ("coordination.k8s.io", "leases"),
+        ("resource.k8s.io", "resourceslices"),
+        ("storage.k8s.io", "csinodes"),
+    ];
+    let Some(node) = attributes.request.user.node() else {
+        return;
+    };
+    let is_owned = |(group, plural): &(&str, &str)| attributes.is_for(group, plural);
+    let Some(claims) = (admission.holders.nodes.get(node)).filter(|_| OWNED.iter().any(is_owned))
+    else {
+        return;
+    };
+
+    let owners = &mut object.meta_mut().owner_references;
+    let is_node = |owner: &OwnerReference| {
+        (&*owner.api_version, &*owner.kind, &*owner.name) == ("v1", "Node", node)
+            && owner.uid == claims.uid
+            && owner.block_owner_deletion != Some(true)
+    };
+    if !matches!(owners.as_deref(), Some([only]) if is_node(only)) {
+        *owners = Some(vec![OwnerReference {
+            api_version: "v1".to_owned(),
+            kind: "Node".to_owned(),
+            name: node.to_owned(),
+            uid: claims.uid.clone(),
+            ..OwnerReference::default()
+        }]);
+    }
 }
 
 /// The subject of a certificate request, if it is not the node itself.

@@ -83,11 +83,12 @@ pub(super) fn fill(
         }
     }
     let mut tolerations = scheduling.tolerations.unwrap_or_default();
-    for own in spec.tolerations.take().unwrap_or_default() {
-        if !tolerations.contains(&own) {
-            tolerations.push(own);
-        }
-    }
+    tolerations.extend(spec.tolerations.take().unwrap_or_default());
+    let mut seen = std::collections::HashSet::new();
+    tolerations.retain(|it| {
+        let texts = [&it.key, &it.operator, &it.value, &it.effect].map(Clone::clone);
+        seen.insert((texts, it.toleration_seconds))
+    });
     spec.tolerations = Some(tolerations).filter(|tolerations| !tolerations.is_empty());
     Ok(())
 }

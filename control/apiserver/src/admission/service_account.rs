@@ -23,6 +23,8 @@ const ACCOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 const DEFAULT: &str = "default";
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const VOLUME_PREFIX: &str = "kube-api-access-";
+/// A volume's name is a DNS label (RFC 1123).
+const VOLUME_NAME_LEN_MAX: usize = 63;
 /// A little more than an hour. The odd value distinguishes these tokens from those that a user
 /// requested.
 const EXPIRATION_S: i64 = 3_607;
@@ -138,6 +140,8 @@ fn mount(spec: &mut PodSpec, make_name: impl FnOnce(&str) -> String) {
         .volumes
         .iter()
         .flatten()
+        // Each container gets a copy of the name, and validation has not refused a long one yet.
+        .filter(|volume| volume.name.len() <= VOLUME_NAME_LEN_MAX)
         .find(|volume| volume.name.starts_with(VOLUME_PREFIX));
     let current = current.map(|volume| volume.name.clone());
     let name = current.clone().unwrap_or_else(|| make_name(VOLUME_PREFIX));

@@ -20,6 +20,11 @@ use crate::cache::Cache;
 use crate::object::{self, Cached, Served};
 use crate::request::UserInfo;
 
+/// The length of a service account token whose verification is cached. A longer one is verified for
+/// each request.
+#[doc(alias = "limit")]
+const CACHED_TOKEN_BYTES_MAX: usize = 4 << 10;
+
 /// The issuer of tokens that are stored in Secrets and never expire.
 const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";
 /// Tolerated clock skew. Also how long a token works after its object was deleted.
@@ -250,7 +255,13 @@ impl ServiceAccountTokens {
         connection: Option<&Connection>,
     ) -> Result<(UserInfo, Vec<String>), TokenError> {
         let keys = self.keys.load();
-        let (key, claims) = &*keys.token_cache.get(token, || self.read(&keys, token))?;
+        let read = || self.read(&keys, token);
+        let known = if token.len() <= CACHED_TOKEN_BYTES_MAX {
+            keys.token_cache.get(token, read)?
+        } else {
+            Arc::new(read()?)
+        };
+        let (key, claims) = &*known;
         if let Some(connection) = connection {
             connection.drain_after(key, || {
                 let mut dropped = self.dropped.subscribe();
@@ -413,9 +424,10 @@ impl ServiceAccountTokens {
 
 /// The requested audiences that the token has. There must be at least one.
 fn accepted(audiences: &[String], wanted: &[String]) -> Result<Vec<String>, String> {
+    let requested = std::collections::BTreeSet::from_iter(wanted);
     let good: Vec<String> = audiences
         .iter()
-        .filter(|it| wanted.contains(it))
+        .filter(|it| requested.contains(it))
         .cloned()
         .collect();
     if good.is_empty() {

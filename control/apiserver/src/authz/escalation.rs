@@ -147,7 +147,8 @@ impl Author<'_> {
     /// Checks that the author has all permissions in `rules`. The error lists the missing ones.
     fn covers(&self, rules: &[PolicyRule]) -> Result<(), GrantError> {
         let (granted, unknown) = self.authorizers.rules(self.user, self.namespace);
-        let missing = skep_rbac::missing_rules(&granted, rules);
+        let missing = skep_rbac::missing_rules(&granted, rules)
+            .map_err(|why| GrantError::Escalation(why.to_string()))?;
         if missing.is_empty() {
             return Ok(());
         }

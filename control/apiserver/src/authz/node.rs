@@ -2,12 +2,13 @@
 //! reads only its own Node and pods (KEP-4601), and those Secrets, ConfigMaps, claims and service
 //! accounts that one of its pods refers to.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, LazyLock};
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, SecretReference};
 use k8s_openapi::api::rbac::v1::PolicyRule;
 use parking_lot::RwLock;
+use skep_netmodel::election::{ADDRESS_PREFIX, HEARTBEAT_PREFIX};
 use skep_rbac::Action;
 use skep_registry::claim_ref;
 
@@ -16,7 +17,6 @@ use crate::object::Cached;
 use crate::object::pod_references::{Reference, granted};
 
 const LEASES: &str = "kube-node-lease";
-const HEARTBEAT: &str = "heartbeat.skep.io.";
 
 static RULES: LazyLock<Vec<PolicyRule>> = LazyLock::new(skep_rbac::node_rules);
 
@@ -31,6 +31,8 @@ struct Graph {
     claims: HashMap<String, String>,
     /// Claims by key, with the volumes that name them and the Secrets that nodes need for these.
     volumes: HashMap<String, HashMap<String, Vec<String>>>,
+    /// Those Secrets by key, with the volumes that need them.
+    secrets: HashMap<String, HashSet<String>>,
     /// PodCertificateRequests by key, with their node.
     requests: HashMap<String, String>,
 }
@@ -76,7 +78,12 @@ impl Graph {
         if let Some(claim) = self.claims.remove(name)
             && let Some(volumes) = self.volumes.get_mut(&claim)
         {
-            volumes.remove(name);
+            for secret in volumes.remove(name).into_iter().flatten() {
+                let users = self.secrets.get_mut(&secret);
+                if users.is_some_and(|users| users.remove(name) && users.is_empty()) {
+                    self.secrets.remove(&secret);
+                }
+            }
             if volumes.is_empty() {
                 self.volumes.remove(&claim);
             }
@@ -87,6 +94,10 @@ impl Graph {
         let part = |part: &Option<String>| part.clone().unwrap_or_default();
         let claim = format!("{}/{}", part(&claim.namespace), part(&claim.name));
         let secrets = volume.map(volume_secrets).unwrap_or_default();
+        for secret in &secrets {
+            let users = self.secrets.entry(secret.clone()).or_default();
+            users.insert(name.to_owned());
+        }
         self.claims.insert(name.to_owned(), claim.clone());
         self.volumes
             .entry(claim)
@@ -119,11 +130,9 @@ impl Graph {
 
     /// Whether a node needs the Secret for a volume of its pods.
     fn is_volume_secret(&self, references: &HashMap<Reference, usize>, key: &str) -> bool {
-        let claims = references.keys().filter(|(kind, _)| *kind == CLAIMS);
-        let mut volumes = claims
-            .filter_map(|(_, claim)| self.volumes.get(claim))
-            .flat_map(HashMap::values);
-        volumes.any(|secrets| secrets.iter().any(|secret| secret == key))
+        let volumes = self.secrets.get(key).into_iter().flatten();
+        let mut claims = volumes.filter_map(|volume| self.claims.get(volume));
+        claims.any(|claim| references.contains_key(&(CLAIMS, claim.clone())))
     }
 }
 
@@ -257,7 +266,7 @@ fn check(holds: bool, why: &str) -> Result<(), String> {
 
 /// Whether a node may write a Lease in `kube-node-lease`: its own two, and those of addresses.
 pub(crate) fn is_own_lease(node: &str, name: &str) -> bool {
-    name.strip_prefix(HEARTBEAT).unwrap_or(name) == node || name.starts_with("address.skep.io.")
+    name.strip_prefix(HEARTBEAT_PREFIX).unwrap_or(name) == node || name.starts_with(ADDRESS_PREFIX)
 }
 
 fn own_lease(
@@ -268,7 +277,7 @@ fn own_lease(
 ) -> Result<(), String> {
     // Nodes watch the address elections, and check each other's heartbeats.
     let reads = matches!(verb, "list" | "watch")
-        || verb == "get" && name.is_some_and(|name| name.starts_with(HEARTBEAT));
+        || verb == "get" && name.is_some_and(|name| name.starts_with(HEARTBEAT_PREFIX));
     let known = reads || matches!(verb, "get" | "create" | "update" | "patch" | "delete");
     check(
         known,
@@ -331,6 +340,7 @@ impl EventHandler for Volumes {
         self.0.write(|graph| {
             graph.claims.clear();
             graph.volumes.clear();
+            graph.secrets.clear();
         });
     }
 

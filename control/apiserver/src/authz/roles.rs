@@ -5,7 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding};
 use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
-use skep_rbac::{Action, Binding, Grant, Index, RoleKey, RoleNotFound};
+use skep_rbac::{Action, Binding, Denial, Grant, Index, RoleKey, RoleNotFound};
 
 use crate::cache::EventHandler;
 use crate::object::Cached;
@@ -23,11 +23,7 @@ fn subject(user: &UserInfo) -> skep_rbac::UserInfo<'_> {
 }
 
 impl Roles {
-    pub(super) fn decide(
-        &self,
-        user: &UserInfo,
-        action: &Action<'_>,
-    ) -> Result<Grant, Vec<RoleNotFound>> {
+    pub(super) fn decide(&self, user: &UserInfo, action: &Action<'_>) -> Result<Grant, Denial> {
         self.0.read().decide(subject(user), action)
     }
 

@@ -162,6 +162,7 @@ mod tests {
         let extensions = Arc::new(ExtensionClients::new(&cache, None));
         let converter = Converter::new(&cache, Arc::clone(&extensions));
         let storage = Arc::new(Storage {
+            quota_bytes: None,
             store: store.clone().into(),
             overrides: Vec::new(),
             cache,

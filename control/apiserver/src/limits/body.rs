@@ -114,7 +114,7 @@ mod tests {
     use skep_https::Account;
 
     use super::*;
-    use crate::limits::{Limits, Size, USER_REQUEST_BYTES_MAX, USER_RESPONSE_BYTES_MAX};
+    use crate::limits::{API_REQUEST_BYTES, API_RESPONSE_BYTES, Limits, Size};
 
     #[tokio::test(start_paused = true)]
     async fn a_reader_that_does_not_catch_up_is_ended() {
@@ -146,7 +146,7 @@ mod tests {
     async fn chunks_are_charged_until_they_are_dropped() {
         let limits = Arc::new(Limits::new());
         let account = Account::User("a".into());
-        let chunk = Bytes::from(vec![0; USER_RESPONSE_BYTES_MAX / 64]);
+        let chunk = Bytes::from(vec![0; API_RESPONSE_BYTES.owner / 64]);
         let endless = response::streamed(futures::stream::repeat(chunk).map(Ok));
         let mut chunks =
             BodyDataStream::new(limits.meter(account.clone(), Size::Small).stream(endless));
@@ -164,7 +164,7 @@ mod tests {
         assert!(chunks.next().await.unwrap().is_ok());
 
         let whole = limits
-            .reserve(&account, USER_REQUEST_BYTES_MAX)
+            .reserve(&account, API_REQUEST_BYTES.owner)
             .unwrap()
             .attach_to_body(response::full("abc"));
         assert_eq!(whole.size_hint().exact(), Some(3));

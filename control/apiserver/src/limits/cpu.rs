@@ -5,6 +5,7 @@
 //! that has used them least goes first. It gets at most half of them, and holds none while it waits
 //! for a webhook, the store or its client.
 
+use std::cell::RefCell;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -13,11 +14,12 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use skep_https::Refusal;
 use thread_priority::{ThreadPriority, ThreadPriorityValue, set_current_thread_priority};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Meter;
@@ -66,6 +68,17 @@ static BACKGROUND: LazyLock<Option<Runtime>> = LazyLock::new(|| {
         .ok()
 });
 
+thread_local! {
+    /// Canceled when the request that this background thread polls is dropped.
+    static DROPPED: RefCell<Option<CancellationToken>> = const { RefCell::new(None) };
+}
+
+/// Whether the client of the current request has gone, or its time is up. Dropping a future ends it
+/// only between polls, so work that computes for long in one poll asks this between its steps.
+pub(crate) fn is_abandoned() -> bool {
+    DROPPED.with_borrow(|token| token.as_ref().is_some_and(CancellationToken::is_cancelled))
+}
+
 /// The expected cost of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Size {
@@ -91,11 +104,7 @@ pub(super) struct Usage {
 
 /// The limits on requests and watches bound the waiters.
 pub(super) fn threads() -> FairPool {
-    FairPool::new(PoolLimits {
-        permits: *THREADS,
-        tenant_permits: *THREADS / 2,
-        tenant_waiters: usize::MAX,
-    })
+    FairPool::new(skep_shares::API_THREADS.with_permits(*THREADS))
 }
 
 impl Usage {
@@ -262,6 +271,8 @@ async fn poll_away<S>(
 where
     S: Stream<Item: Send + 'static> + Send + Unpin + 'static,
 {
+    let dropped = CancellationToken::new();
+    let _cancels = dropped.clone().drop_guard();
     // A task of its own takes the permit. This future may not be polled when its turn comes: if it
     // is nested in another metered one, that one needs the same permit first.
     let polled = AbortOnDropHandle::new(runtime.spawn(async move {
@@ -271,7 +282,9 @@ where
             let _thread = thread;
             thread_local!(static LOWERED: () = lower_priority());
             LOWERED.with(|()| ());
+            DROPPED.set(Some(dropped));
             let polled = usage.charge(|| stream.poll_next_unpin(&mut Context::from_waker(&waker)));
+            DROPPED.set(None);
             (stream, polled)
         });
         polled.await
@@ -383,6 +396,27 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_poll_in_progress_learns_that_its_request_was_dropped() {
+        let large = meter(&Arc::new(Limits::new()), "a", Size::Large);
+        let (began, has_begun) = tokio::sync::oneshot::channel();
+        let work = large.run(async {
+            began.send(is_abandoned()).unwrap();
+            while !is_abandoned() {
+                std::thread::yield_now();
+            }
+        });
+        tokio::select! {
+            () = work => panic!("the work has ended before it was dropped"),
+            was_abandoned = has_begun => assert!(!was_abandoned.unwrap()),
+        }
+
+        // With two threads, the account has one, so this waits for the end of that poll.
+        let next =
+            tokio::time::timeout(Duration::from_secs(60), large.run(async { is_abandoned() }));
+        assert!(!next.await.unwrap());
+    }
+
+    #[tokio::test]
     async fn a_panic_reaches_the_caller_and_frees_the_thread() {
         let large = meter(&Arc::new(Limits::new()), "a", Size::Large);
         for _ in 0..=*THREADS {
@@ -412,11 +446,7 @@ mod tests {
     /// A page of the dashboard is metered, and so are its requests to the API.
     #[tokio::test]
     async fn metered_work_can_be_nested_with_one_thread() {
-        let threads = FairPool::new(PoolLimits {
-            permits: 1,
-            tenant_permits: 1,
-            tenant_waiters: usize::MAX,
-        });
+        let threads = FairPool::new(skep_shares::API_THREADS.with_permits(1));
         let usage = Arc::new(Usage::new(String::new(), threads));
         let inner = futures::stream::iter([1, 2]);
         let inner = Metered {

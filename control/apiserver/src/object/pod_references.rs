@@ -97,11 +97,12 @@ fn of_volume(names: &mut Vec<(&'static str, String)>, volume: &Volume, pod: &str
         .persistent_volume_claim
         .iter()
         .map(|source| source.claim_name.clone());
-    // The name of an ephemeral claim consists of the pod's name and the volume's.
+    // The name of an ephemeral claim consists of the pod's name and the volume's. The former may
+    // not be validated yet, so it is cut to the length of a valid one.
     let own = volume
         .ephemeral
         .iter()
-        .map(|_| format!("{pod}-{}", volume.name));
+        .map(|_| format!("{pod:.253}-{}", volume.name));
     names.extend(
         claim
             .chain(own)

@@ -82,7 +82,11 @@ async fn options(mut call: Call) -> Result<(meta::DeleteOptions, WriteOptions), 
     };
     let dry_run = is_dry_run(&options)? || call.query.dry_run()?;
     let mut write_options = call.write_options("", dry_run);
-    write_options.request.options = Options::Delete(Box::new(options.clone()));
+    // Admission gets them for each object of a collection, and adds `dryRun` itself.
+    write_options.request.options = Options::Delete(Box::new(meta::DeleteOptions {
+        dry_run: None,
+        ..options.clone()
+    }));
     Ok((options, write_options))
 }
 

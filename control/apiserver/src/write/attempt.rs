@@ -9,7 +9,7 @@ use skep_registry::{Claim, FieldError, Object, ignored_fields};
 use skep_supervisor::catch_future;
 
 use super::create::ensure_namespace;
-use super::{ATTEMPTS_MAX, Part, WriteOptions, Writer, bounds};
+use super::{ATTEMPTS_MAX, Part, WriteOptions, Writer, bounds, share};
 use crate::admission::{Attributes, Charges, Operation};
 use crate::object::{Cached, EncodedObject};
 use crate::response::status::{ApiError, reject_invalid};
@@ -177,8 +177,10 @@ async fn store(
     let strategy = &target.served.strategy;
     let attributes = attributes(options, target, stored.as_ref());
     let current = stored.as_ref().map(|stored| &*stored.cached);
+    share::assign(&storage.cache, &attributes, part, &mut **new);
     let encoded = check(storage, &attributes, part, current, &mut **new, refused)?;
     let new = &**new;
+    share::check(storage, &attributes, current, new, encoded.encoded.len())?;
     if part == Part::Main && !writer.admission.is_foreign_ingress(new) {
         let served = &target.served;
         let old = current.map(Cached::bytes);
@@ -215,7 +217,7 @@ async fn store(
     if part == Part::Main && matches!(attempt, Attempt::Written(_)) {
         match options.request.dry_run {
             true => writer.admission.advise(&attributes, new).await,
-            false => writer.pacing.charge(&attributes, new),
+            false => writer.pacing.charge(&storage.cache, &attributes, new),
         }
     }
     Ok(attempt)
@@ -305,6 +307,7 @@ async fn commit(
             claims: ClaimChange::between(old_claims, &claims),
             also: charges.puts(),
             namespace: writer.admission.namespace(attributes)?,
+            urgency: share::urgency(attributes),
         };
         match storage.commit(commit).await? {
             Outcome::Committed(revision) => {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Preconditions, Time};
 use skep_registry::Object;
+use skep_store::Urgency;
 
 use super::{ATTEMPTS_MAX, WriteOptions, Writer, decoded};
 use crate::admission::{Attributes, Operation};
@@ -109,6 +110,8 @@ pub(crate) async fn delete(
             claims: ClaimChange::between(&old_claims, &[]),
             also: &[],
             namespace: None,
+            // A deletion that has to wait for finalizers is an update.
+            urgency: Urgency::System,
         };
         if let Outcome::Committed(revision) = writer.storage.commit(commit).await? {
             let object = written.at(revision);

@@ -1,7 +1,7 @@
 //! Paces writes by the work that they cause on nodes, in proxies and in controllers (ADR 334).
 //!
 //! That work is estimated in entries of the nodes' tables. An account pays for a large object after
-//! it is stored: its next write of a network object in that namespace waits.
+//! it is stored: its next write of a network object or a pod in that namespace waits.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -19,11 +19,16 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use crate::admission::Attributes;
+use crate::cache::Cache;
+use crate::object::Served;
 use crate::request::Call;
 use crate::request::info::{Path, Verb};
 
+const NETWORKING: &str = "networking.k8s.io";
+
 /// Entries a second in the large Services, NetworkPolicies, Ingresses, Gateways and routes that one
-/// user writes in one namespace, through one API server. Further writes of these kinds wait.
+/// user writes in one namespace, through one API server. Further writes of these kinds and of pods
+/// wait. New labels of a pod count as a sixteenth of its namespace's NetworkPolicies.
 #[doc(alias = "limit")]
 const ENTRIES_PER_SECOND: u32 = 250;
 /// This much of each object costs nothing, so that any number of ordinary ones never waits.
@@ -34,6 +39,8 @@ const CHARGED_ENTRIES_MAX: usize = 2_500;
 const LISTENER_ENTRIES: usize = 16;
 /// The Maglev table of one port of a Service.
 const TABLE_ENTRIES: usize = 24;
+/// Nodes compile the policies again for a pod's new labels, but decode and admit none of them.
+const RELABEL_DIVISOR: usize = 16;
 /// Concurrent writes can begin before any of them is charged. This covers a namespace's quotas.
 const DEBT_MAX: Duration = Duration::from_secs(120);
 /// Then a write gets 429.
@@ -79,7 +86,8 @@ impl Pacing {
         };
         let is_paced = matches!(info.verb, Verb::Create | Verb::Update | Verb::Patch)
             && info.subresource.is_none()
-            && estimator(&info.group, &info.resource).is_some()
+            && (estimator(&info.group, &info.resource).is_some()
+                || info.group.is_empty() && info.resource == "pods")
             && !call.query.dry_run().unwrap_or_default();
         let Some(namespace) = info.namespace.as_ref().filter(|_| is_paced) else {
             return Ok(None);
@@ -95,15 +103,25 @@ impl Pacing {
     }
 
     /// Charges an object that was stored.
-    pub(super) fn charge(&self, attributes: &Attributes<'_>, object: &dyn Object) {
+    pub(super) fn charge(&self, cache: &Cache, attributes: &Attributes<'_>, object: &dyn Object) {
         let target = attributes.target;
-        if let Some(entries) = estimator(&target.served.group, &target.served.plural)
-            && let Some(namespace) = &target.namespace
-            && let account = attributes.request.user.account()
-            && !account.is_system()
-        {
-            self.add((account, namespace.clone()), entries(&object.to_value()));
-        }
+        let account = attributes.request.user.account();
+        let Some(namespace) = target.namespace.as_ref().filter(|_| !account.is_system()) else {
+            return;
+        };
+
+        let has_new_labels = || {
+            let old = attributes.old.map(|old| &old.meta().labels);
+            old != Some(&object.meta().labels)
+        };
+        let entries = match estimator(&target.served.group, &target.served.plural) {
+            Some(entries) => entries(&object.to_value()),
+            None if attributes.is_for("", "pods") && has_new_labels() => {
+                relabel_entries(cache, namespace)
+            }
+            None => return,
+        };
+        self.add((account, namespace.clone()), entries);
     }
 
     async fn wait(&self, key: &Key) -> Result<Option<OwnedMutexGuard<()>>, Refusal> {
@@ -165,13 +183,10 @@ impl Pacing {
 
 /// The function that counts the entries in an object of a resource.
 fn estimator(group: &str, resource: &str) -> Option<fn(&Value) -> usize> {
-    const NETWORKING: &str = "networking.k8s.io";
     const GATEWAY: &str = "gateway.networking.k8s.io";
     Some(match (group, resource) {
         ("", "services") => service_entries,
-        (NETWORKING, "networkpolicies") => {
-            |it| rows(&it["spec"]["ingress"], "from") + rows(&it["spec"]["egress"], "to")
-        }
+        (NETWORKING, "networkpolicies") => policy_entries,
         (NETWORKING, "ingresses") => |it| {
             sum(&it["spec"]["rules"], |rule| len(&rule["http"]["paths"])) + len(&it["spec"]["tls"])
         },
@@ -198,6 +213,23 @@ fn service_entries(service: &Value) -> usize {
     };
     let each = (frontends + table) * len(&spec["clusterIPs"]) + items(&spec["externalIPs"]).len();
     len(&spec["ports"]) * each + items(&spec["loadBalancerSourceRanges"]).len()
+}
+
+fn policy_entries(policy: &Value) -> usize {
+    rows(&policy["spec"]["ingress"], "from") + rows(&policy["spec"]["egress"], "to")
+}
+
+/// The cost of a pod's new labels. It reads only as many policies as it takes to reach the maximum.
+fn relabel_entries(cache: &Cache, namespace: &str) -> usize {
+    const ROWS_MAX: usize = (FREE_ENTRIES + CHARGED_ENTRIES_MAX) * RELABEL_DIVISOR;
+    let Some(served) = Served::find(&cache.registry(), NETWORKING, "v1", "networkpolicies") else {
+        return 0;
+    };
+    let policies = cache.list(&served, &format!("{namespace}/")).items;
+    let rows = policies.iter().try_fold(0, |rows, policy| {
+        Some(rows + policy_entries(&policy.value())).filter(|rows| *rows < ROWS_MAX)
+    });
+    rows.unwrap_or(ROWS_MAX) / RELABEL_DIVISOR
 }
 
 /// Peers times ports. A range takes about one row for each bit of its length.

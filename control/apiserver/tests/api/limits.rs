@@ -295,3 +295,36 @@ async fn a_large_policy_delays_the_next_one_of_its_author() {
     );
     assert_eq!(next, (true, false, false));
 }
+
+#[tokio::test]
+async fn relabeling_beside_large_policies_delays_only_that_user_in_that_namespace() {
+    let listening = start().await;
+    let ports = Vec::from_iter((1..=320).map(|port| json!({"port": port})));
+    let peers = vec![json!({"podSelector": {}}); 128];
+    let spec = json!({"podSelector": {}, "ingress": [{"from": peers, "ports": ports}]});
+    let policy = json!({"metadata": {"name": "large"}, "spec": spec});
+    let path = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
+    assert_eq!(listening.server.json("POST", path, &policy).await.0, 201);
+
+    let is_delayed = async |user: &str, namespace: &str, label: &str| {
+        let metadata = json!({"generateName": "p-", "labels": {"a": label}});
+        let spec = json!({"containers": [{"name": "c", "image": "i"}]});
+        let pod = json!({"metadata": metadata, "spec": spec});
+        let path = format!("/api/v1/namespaces/{namespace}/pods");
+        let mut sender = connect(&listening, user).await;
+        let response = sender
+            .send_request(request("POST", &path, &pod))
+            .await
+            .unwrap();
+        assert_eq!(response.status(), StatusCode::CREATED);
+        let mut warnings = response.headers().get_all("warning").iter();
+        warnings.any(|it| it.to_str().unwrap().contains("was delayed"))
+    };
+    assert!(!is_delayed("a", "default", "1").await);
+    let (same, other_user, elsewhere) = tokio::join!(
+        is_delayed("a", "default", "2"),
+        is_delayed("b", "default", "3"),
+        is_delayed("a", "kube-public", "4"),
+    );
+    assert_eq!([same, other_user, elsewhere], [true, false, false]);
+}

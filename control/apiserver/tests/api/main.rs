@@ -49,6 +49,7 @@ mod requests;
 mod resource_metrics;
 mod secure;
 mod servers;
+mod shares;
 mod signers;
 mod streams;
 mod tokens;

@@ -77,7 +77,7 @@ fn message<T>(result: kube::Result<T>) -> String {
     }
 }
 
-async fn create<K>(api: &Api<K>, object: Value) -> String
+pub(crate) async fn create<K>(api: &Api<K>, object: Value) -> String
 where
     K: Resource + Clone + Serialize + DeserializeOwned + std::fmt::Debug,
 {
@@ -88,7 +88,7 @@ where
 }
 
 #[track_caller]
-fn expect(message: &str, part: &str) {
+pub(crate) fn expect(message: &str, part: &str) {
     assert!(
         message.contains(part) && message.is_empty() == part.is_empty(),
         "{message:?} should say {part:?}"
@@ -506,7 +506,11 @@ async fn only_a_selected_node_holds_an_address() {
     nodes.get("a").await.unwrap();
     let lease = |holder| {
         json!({
-            "metadata": {"name": "address.skep.io.2001-db8-0-0-0-0-0-1"},
+            "metadata": {
+                "name": "address.skep.io.2001-db8-0-0-0-0-0-1",
+                "labels": {"skep.io/address-election": ""},
+                "annotations": {"skep.io/via": "10.42.1.2"},
+            },
             "spec": {"holderIdentity": holder},
         })
     };
@@ -518,7 +522,41 @@ async fn only_a_selected_node_holds_an_address() {
         .unwrap();
     nodes.get("a").await.unwrap();
     expect(&create(&leases, lease("b")).await, "holderIdentity must be");
-    expect(&create(&leases, lease("a")).await, "");
+    for (field, value, refusal) in [
+        (
+            "/metadata/name",
+            json!("address.skep.io.2001-0db8-0-0-0-0-0-1"),
+            "metadata.name",
+        ),
+        ("/metadata/labels", json!({}), "metadata.labels"),
+        ("/metadata/annotations", json!({}), "metadata.annotations"),
+        (
+            "/metadata/annotations",
+            json!({"skep.io/via": "10.42.2.2"}),
+            "metadata.annotations",
+        ),
+        ("/spec", json!({}), "holderIdentity must be"),
+    ] {
+        let mut other = lease("a");
+        *other.pointer_mut(field).unwrap() = value;
+        expect(&create(&leases, other).await, refusal);
+    }
+    let mut kept = lease("a");
+    kept["metadata"]["finalizers"] = json!(["example.com/keep"]);
+    expect(
+        &create(&leases, kept).await,
+        "not allowed to set finalizers",
+    );
+
+    // It ends with its Node, whichever owner the node names.
+    let mut foreign = lease("a");
+    let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "b", "uid": "b"});
+    foreign["metadata"]["ownerReferences"] = json!([owner]);
+    let created = leases
+        .create(&PostParams::default(), &from_value(foreign).unwrap())
+        .await;
+    let owners = created.unwrap().metadata.owner_references.unwrap();
+    assert_eq!(Vec::from_iter(owners.iter().map(|it| &it.name)), ["a"]);
 }
 
 #[tokio::test]

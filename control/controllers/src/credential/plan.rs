@@ -1,12 +1,19 @@
 //! Decides which records are written.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::SignedDuration;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use skep_wallclock::Reading;
 
 use super::api::IssuedCertificate;
 use crate::csr::{CLIENT, NODE_CLIENT, NODE_PREFIX};
+
+/// How long a server's clock must have run without a jump before the records of expired
+/// certificates are deleted. A revoked certificate without its record would be valid again.
+#[doc(alias = "limit")]
+const STEADY_CLOCK_MIN: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Write {
@@ -36,8 +43,11 @@ pub(super) fn node_name(record: &IssuedCertificate) -> Option<&str> {
         .filter(|name| !name.is_empty())
 }
 
-pub(super) fn time_left(record: &IssuedCertificate, now: Timestamp) -> SignedDuration {
-    record.spec.kept_until().duration_since(now)
+/// The time until a record is deleted; zero if it is due.
+pub(super) fn time_left(record: &IssuedCertificate, clock: Reading) -> SignedDuration {
+    let unconfirmed = STEADY_CLOCK_MIN.saturating_sub(clock.steady_for);
+    let left = record.spec.kept_until().duration_since(clock.now);
+    left.max(unconfirmed.try_into().unwrap_or(SignedDuration::MAX))
 }
 
 /// How a certificate was requested.
@@ -124,9 +134,9 @@ fn plan_request(
 pub(super) fn plan_record(
     record: &IssuedCertificate,
     node_uid: Option<&str>,
-    now: Timestamp,
+    clock: Reading,
 ) -> Option<Write> {
-    if !time_left(record, now).is_positive() {
+    if !time_left(record, clock).is_positive() {
         return Some(Write::Delete(record.clone()));
     }
     match record.spec.node_uid.as_deref() {
@@ -215,7 +225,11 @@ mod tests {
 
     #[test]
     fn deleting_a_node_revokes_its_certificate() {
-        let now = "2029-01-01T00:00:00Z".parse().unwrap();
+        let now = Reading {
+            now: "2029-01-01T00:00:00Z".parse().unwrap(),
+            jump: SignedDuration::ZERO,
+            steady_for: STEADY_CLOCK_MIN,
+        };
         let fresh = record("1", 2030, None, false);
         let bound = record("1", 2030, Some("u"), false);
         assert_eq!(plan_record(&fresh, None, now), None);
@@ -235,6 +249,16 @@ mod tests {
             plan_record(&record("1", 2028, None, true), None, now),
             Some(Write::Delete(_))
         ));
+
+        // The clock alone deletes no record.
+        let doubtful = Reading {
+            steady_for: STEADY_CLOCK_MIN.saturating_sub(Duration::from_secs(1)),
+            ..now
+        };
+        for is_revoked in [false, true] {
+            let expired = record("1", 2020, None, is_revoked);
+            assert_eq!(plan_record(&expired, None, doubtful), None);
+        }
     }
 
     #[test]

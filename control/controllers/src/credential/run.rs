@@ -3,16 +3,17 @@
 use std::fmt;
 use std::sync::Arc;
 
-use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use kube::api::DeleteParams;
 use skep_informer::{Index, Informers};
 use skep_reconcile::{Options, Reconciler, Requeue};
+use skep_shares::CHARGED_TO;
+use skep_wallclock::Reading;
 
 use super::api::IssuedCertificate;
 use super::plan::{Origin, Write, node_name, plan_record, plan_requests, record_of, time_left};
-use crate::context::{Context, now, wait};
+use crate::context::{Context, wait};
 use crate::csr::{NODE_CLIENT, NODE_PREFIX};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, name, uid};
@@ -49,7 +50,7 @@ enum Observed {
     Record {
         record: Arc<IssuedCertificate>,
         node_uid: Option<String>,
-        now: Timestamp,
+        clock: Reading,
     },
 }
 
@@ -161,7 +162,7 @@ impl Reconciler for Controller {
                 Ok(Some(Observed::Record {
                     node_uid: self.node_uid(&record).await?,
                     record,
-                    now: now(),
+                    clock: skep_wallclock::read(),
                 }))
             }
         }
@@ -173,8 +174,8 @@ impl Reconciler for Controller {
             Observed::Record {
                 record,
                 node_uid,
-                now,
-            } => Vec::from_iter(plan_record(record, node_uid.as_deref(), *now)),
+                clock,
+            } => Vec::from_iter(plan_record(record, node_uid.as_deref(), *clock)),
         }
     }
 
@@ -210,8 +211,8 @@ impl Reconciler for Controller {
         _: &Result<(), Error>,
     ) -> Result<Requeue, Error> {
         Ok(match observed {
-            Observed::Record { record, now, .. } if plan.is_empty() => {
-                Requeue::After(wait(time_left(record, *now)))
+            Observed::Record { record, clock, .. } if plan.is_empty() => {
+                Requeue::After(wait(time_left(record, *clock)))
             }
             _ => Requeue::No,
         })
@@ -224,8 +225,9 @@ impl Controller {
         &self,
         csr: Arc<CertificateSigningRequest>,
     ) -> Result<Option<Observed>, Error> {
+        let clock = skep_wallclock::read();
         let valid_record =
-            |csr: &_| record_of(csr).filter(|record| time_left(record, now()).is_positive());
+            |csr: &_| record_of(csr).filter(|record| time_left(record, clock).is_positive());
         let Some(record) = valid_record(&csr) else {
             return Ok(None);
         };
@@ -256,10 +258,13 @@ impl Controller {
                 .and_then(|text| text.parse::<u64>().ok())
         });
         let mut issued = Vec::new();
-        for (csr, record) in requests {
+        for (csr, mut record) in requests {
             let is_join = csr.spec.signer_name == NODE_CLIENT
                 && csr.spec.username.as_ref() != Some(&record.spec.user);
             let origin = if is_join {
+                // The record outlives the request, so the token pays for it too.
+                let token = csr.spec.username.clone().unwrap_or_default();
+                record.metadata.annotations = Some([(CHARGED_TO.to_owned(), token)].into());
                 Origin::Join(self.node_uid(&record).await?)
             } else {
                 Origin::Renewal

@@ -39,7 +39,7 @@ pub(crate) async fn run(context: Context) {
         };
         if old.spec.schedule != new.spec.schedule || old.spec.time_zone != new.spec.time_zone {
             let mut times = rescheduled.lock();
-            times.insert(ObjectKey::of(new.as_ref()), Timestamp::now());
+            times.insert(ObjectKey::of(new.as_ref()), skep_wallclock::now());
         }
     });
     controller.cron_jobs.enqueue_on_change(&queue, "CronJob");
@@ -84,7 +84,7 @@ impl Reconciler for Controller {
             jobs,
             rescheduled,
             local_zone: TimeZone::system(),
-            now: Timestamp::now(),
+            now: skep_wallclock::now(),
         }))
     }
 

@@ -12,7 +12,7 @@ use super::Uid;
 /// Concurrent bindings and failure reports of the scheduler, for the pods of one namespace and
 /// priority. All pods together have twice as many. Further pods wait in the queue.
 #[doc(alias = "limit")]
-pub(crate) const NAMESPACE_WRITES_MAX: usize = 128;
+pub(super) const NAMESPACE_WRITES_MAX: usize = 128;
 
 /// Whether the pods are backing off, and their priority. The least rank goes first.
 pub(super) type Rank = (bool, Reverse<i32>);

@@ -1,5 +1,6 @@
 use serde_json::{Value, json};
 
+use super::ready::NAMESPACE_WRITES_MAX;
 use super::*;
 use crate::testing::{node, pod, profile};
 

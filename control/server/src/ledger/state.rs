@@ -48,8 +48,9 @@ impl State {
         }
     }
 
-    pub(super) fn relist(&mut self, listed: Records, now: Timestamp) {
-        self.records.retain(|_, record| record.kept_until() > now);
+    /// Records that the list lacks are lost, even if they look expired: the clock may be wrong. The
+    /// controller deletes those again.
+    pub(super) fn relist(&mut self, listed: Records) {
         self.lost = self.records.keys().cloned().collect();
         listed
             .into_iter()
@@ -165,15 +166,13 @@ mod tests {
             ("renewed", 9, false),
             ("later", 9, false),
         ];
-        let mut state = State::new(records(
-            &[&lost[..], &[("expired", 1, false), ("same", 9, false)]].concat(),
-        ));
+        let mut state = State::new(records(&[&lost[..], &[("same", 9, false)]].concat()));
         let restored = records(&[
             ("revoked", 9, false),
             ("renewed", 8, false),
             ("same", 9, false),
         ]);
-        state.relist(restored, Timestamp::from_second(5 * DAY_S).unwrap());
+        state.relist(restored);
         assert_eq!(Records::from_iter(state.lost()), records(&lost));
         // The controller may write before the record is repaired.
         for stored in [Some(record(9, false)), None, Some(record(9, true))] {

@@ -2,6 +2,7 @@
 //! certificates.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
@@ -17,7 +18,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use skep_https::{ClientAuth, ServerTls};
 use time::{Duration, OffsetDateTime};
 
-use super::{CertificateAuthority, Identity, Keys, LEAF_VALID};
+use super::{CertificateAuthority, Identity, Keys, LEAF_VALID, now};
 
 /// Issues a certificate from a CA.
 type Issue = dyn Fn(&CertificateAuthority) -> Result<Identity> + Send + Sync;
@@ -120,8 +121,8 @@ impl ServerCertVerifier for CertificateAuthority {
     }
 }
 
-/// A certificate for TLS. The first connection after two thirds of its lifetime, or after a change
-/// of its CA, gets a new one.
+/// A certificate for TLS. The first connection after two thirds of its lifetime, after a change of
+/// its CA, or after the clock was set back before its creation, gets a new one.
 struct RenewableCertificate {
     authority: Arc<CertificateAuthority>,
     issue: Box<Issue>,
@@ -132,7 +133,8 @@ struct RenewableCertificate {
 struct Current {
     certificate: Arc<CertifiedKey>,
     signer: Arc<Keys>,
-    renew_at: OffsetDateTime,
+    /// From its creation until its renewal.
+    in_use: Range<OffsetDateTime>,
 }
 
 impl RenewableCertificate {
@@ -153,8 +155,7 @@ impl RenewableCertificate {
 
     fn current(&self) -> Arc<CertifiedKey> {
         let mut current = self.current.lock();
-        if OffsetDateTime::now_utc() >= current.renew_at
-            || !Arc::ptr_eq(&current.signer, &self.authority.keys())
+        if !current.in_use.contains(&now()) || !Arc::ptr_eq(&current.signer, &self.authority.keys())
         {
             match renewed(&self.authority, &*self.issue, self.lifetime) {
                 Ok(next) => *current = next,
@@ -181,12 +182,12 @@ fn renewed(authority: &CertificateAuthority, issue: &Issue, lifetime: Duration) 
     let (chain, key) = identity.parse()?;
     let key =
         rustls::crypto::ring::sign::any_supported_type(&key).context("load certificate key")?;
-    let renew_at = OffsetDateTime::now_utc()
-        .saturating_add(Duration::seconds(lifetime.whole_seconds() / 3 * 2));
+    let created = now();
+    let renew_at = created.saturating_add(Duration::seconds(lifetime.whole_seconds() / 3 * 2));
     Ok(Current {
         certificate: Arc::new(CertifiedKey::new(chain, key)),
         signer,
-        renew_at,
+        in_use: created..renew_at,
     })
 }
 
@@ -232,6 +233,10 @@ mod tests {
         let young = certificate(Duration::days(365));
         let before = young.current();
         assert_eq!(young.current().cert, before.cert);
+        let future = certificate(Duration::days(365));
+        let invalid = future.current();
+        future.current.lock().in_use.start = now().saturating_add(Duration::days(1));
+        assert_ne!(future.current().cert, invalid.cert);
         pki.begin(1, pki.successors(1).unwrap()).unwrap();
         pki.advance(Phase::Issue).unwrap();
         assert_eq!(

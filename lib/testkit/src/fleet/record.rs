@@ -62,6 +62,8 @@ pub struct Options {
     pub node_args: Vec<String>,
     /// If set, each daemon's state directory is a file system of its own with this many MiB.
     pub disk_mib: Option<u32>,
+    /// Whether each daemon has a wall clock of its own. See [`super::Fleet::clock`].
+    pub has_clocks: bool,
     /// Whether each host is in a rack of its own. Host N then has 198.18.N.1 and fd00:18:N::1, and
     /// its router has the address that ends in 254. The routers are on the bridge, and have routes
     /// to all hosts but to no pods.
@@ -99,6 +101,7 @@ impl Default for Options {
             server_args: Vec::new(),
             node_args: Vec::new(),
             disk_mib: None,
+            has_clocks: false,
             racks: false,
             service_prefix_len: 16,
             pod_prefix_len_v6: 48,

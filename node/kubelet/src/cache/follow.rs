@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::{Cache, Key};
-use crate::pools::{OBJECT_LISTS, OBJECT_WATCHES};
+use crate::pools::{OBJECT_LISTS, WatchPermit};
 
 /// The range of a watch's duration, as in client-go.
 const WATCH_S: std::ops::Range<u64> = 300..600;
@@ -65,20 +65,19 @@ async fn list_and_watch(cache: &Cache, key: &Key) -> Result<()> {
         key.name
     );
     let seconds = rand::random_range(WATCH_S);
-    let mut turn = Box::pin(OBJECT_WATCHES.acquire(&key.namespace));
     let (version, _permit) = loop {
         let (version, is_immutable) = list(cache, key, &uri).await?;
         if is_immutable {
-            drop(turn);
             cache.store.lock().set_polled(key, false);
             // It can still be deleted and created again.
             sleep(Duration::from_secs(seconds)).await;
             return Ok(());
         }
-        cache.store.lock().set_polled(key, true);
-        if let Ok(permit) = timeout(POLL_INTERVAL, &mut turn).await {
+        if let Some(permit) = WatchPermit::take(&key.namespace) {
             break (version, permit);
         }
+        cache.store.lock().set_polled(key, true);
+        sleep(POLL_INTERVAL).await;
     };
     cache.store.lock().set_polled(key, false);
     let request = Request::get(format!(

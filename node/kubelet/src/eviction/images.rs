@@ -38,7 +38,7 @@ impl Images {
                 && !self.is_expired(
                     &image.id,
                     context.options.eviction.image_age_max,
-                    Timestamp::now(),
+                    skep_wallclock::now(),
                 )
             {
                 continue;
@@ -95,7 +95,7 @@ impl Images {
             images,
             &used,
             &context.options.eviction.kept_images,
-            Timestamp::now(),
+            skep_wallclock::now(),
         ))
     }
 

@@ -266,7 +266,7 @@ impl Worker {
                 return Next::Wait(RETRY);
             }
         };
-        let now = Timestamp::now();
+        let now = skep_wallclock::now();
         let applied = self.allocate(&runtime);
         let deadline = self.check_deadline(now);
         self.check_eviction();

@@ -230,7 +230,7 @@ async fn source_files(
             "failed to refresh a pod certificate; keeping the old one"
         );
     }
-    warn_if_late(request, issued, Timestamp::now());
+    warn_if_late(request, issued, skep_wallclock::now());
     let Issued { key, chain, .. } = issued;
     let files = [
         (&source.credential_bundle_path, format!("{key}{chain}")),
@@ -273,7 +273,7 @@ async fn advance(
     source: &PodCertificateProjection,
     state: &mut State,
 ) -> Result<(), String> {
-    if state.needs_request(Timestamp::now()) {
+    if state.needs_request(skep_wallclock::now()) {
         let generate = || key::generate(&request.key.namespace, &source.key_type);
         let key = state.next_key.get_or_insert_with(generate).clone();
         let key = tokio::time::timeout(STEP_TIMEOUT, key).await;

@@ -8,9 +8,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::json;
+use skep_netmodel::election::{HEARTBEAT_PREFIX, NAMESPACE};
 
 use super::status::COMPONENT;
-use crate::election::{HEARTBEAT_PREFIX, NAMESPACE};
 use crate::own_node::{NodeState, SERVING_LABEL};
 
 /// The claim in the kernel lasts this much longer than the Lease, so that a Node does not say

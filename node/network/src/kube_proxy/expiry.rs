@@ -14,10 +14,10 @@ use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use skep_informer::{EventType, Recorder};
+use skep_netmodel::election::{HEARTBEAT_PREFIX, NAMESPACE};
 use tokio_util::sync::CancellationToken;
 
 use super::status::{COMPONENT, ProxyState};
-use crate::election::{HEARTBEAT_PREFIX, NAMESPACE};
 use crate::own_node::{self, PROXY_CONDITION, SERVING_LABEL};
 
 const INTERVAL: Duration = Duration::from_secs(4);

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt as _;
 use skep_bpf::Datapath;
-use skep_fair::{FairPool, PoolLimits};
+use skep_fair::FairPool;
 use skep_netmodel::{
     ClusterNetworkPolicy, Direction, Failsafe, ObjectName, PolicyDelta, PolicyModel, Problem,
 };
@@ -72,11 +72,7 @@ impl PolicyTables {
     ) -> Result<Self> {
         let model = empty_model(&datapath).context("read the policy tables")?;
         let state = State::new(model, server.map(Arc::new), failsafe, BTreeMap::new());
-        let turns = FairPool::new(PoolLimits {
-            permits: 1,
-            tenant_permits: 1,
-            tenant_waiters: usize::MAX,
-        });
+        let turns = FairPool::new(skep_shares::POLICY_WRITES);
         Ok(Self {
             datapath,
             state: Mutex::new(state),

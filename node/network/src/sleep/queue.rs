@@ -1,4 +1,4 @@
-//! The waiting packets, their senders' shares, and the order of the calls for a wake.
+//! The waiting packets, their owners' shares, and the order of the calls for a wake.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -9,12 +9,12 @@ use skep_bpf::{Sender, WaitingPacket};
 use skep_clock::InstantExt as _;
 use skep_netmodel::{ObjectName, Protocol};
 use skep_netstream::v1::WakeRequest;
+use skep_shares::{Ledger, WAITING_PACKETS};
 
-/// SYNs and datagrams that wait on one node for Services to wake. A namespace, the host, or all
-/// clients outside may take half of what the others leave, and an eighth for one Service. Further
-/// packets are dropped, and TCP retransmits them.
+/// SYNs and datagrams of one owner that wait on a node for one Service to wake, and at
+/// most a quarter of its share. Further packets are dropped, and TCP retransmits them.
 #[doc(alias = "limit")]
-const WAITING_PACKETS_MAX: usize = 8_192;
+const SERVICE_PACKETS_MAX: usize = 1_024;
 /// Datagrams of one flow that wait for a Service to wake. Further ones are dropped.
 #[doc(alias = "limit")]
 const WAITING_DATAGRAMS_MAX: usize = 16;
@@ -43,7 +43,27 @@ pub(super) struct Call {
     pub(super) port: Arc<Port>,
 }
 
+/// Who is charged for a waiting packet.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Owner {
+    sender: Sender,
+    /// The Service's namespace, unless a local pod has sent the packet. The ingress proxy sends
+    /// from the host for all namespaces, and outside addresses can be forged.
+    receiver: String,
+}
+
 impl Call {
+    fn owner(&self) -> Owner {
+        let receiver = match self.sender {
+            Sender::Namespace(_) => String::new(),
+            Sender::Host | Sender::Outside => self.port.service.namespace.clone(),
+        };
+        Owner {
+            sender: self.sender,
+            receiver,
+        }
+    }
+
     pub(super) fn request(&self) -> WakeRequest {
         let port = &self.port;
         let mut request = WakeRequest {
@@ -82,9 +102,9 @@ pub(super) enum Outcome {
     Lost,
 }
 
-#[derive(Default)]
 pub(super) struct Queue {
-    senders: BTreeMap<Sender, Share>,
+    owners: BTreeMap<Owner, Share>,
+    ledger: Ledger<Owner>,
     /// Calls so far.
     turn: u64,
     /// When each service may be called for again; `None` during a call.
@@ -93,10 +113,9 @@ pub(super) struct Queue {
     denied: HashMap<Call, Instant>,
 }
 
-/// The packets of one sender.
+/// The packets of one owner.
 #[derive(Default)]
 struct Share {
-    len: usize,
     /// The value of [`Queue::turn`] at its last call.
     last_turn: u64,
     /// The service of its last call.
@@ -124,18 +143,30 @@ impl Waiter {
     }
 }
 
+impl Default for Queue {
+    fn default() -> Self {
+        Self {
+            owners: BTreeMap::new(),
+            ledger: Ledger::new(WAITING_PACKETS),
+            turn: 0,
+            called: HashMap::new(),
+            denied: HashMap::new(),
+        }
+    }
+}
+
 impl Queue {
     pub(super) fn len(&self) -> usize {
-        self.senders.values().map(|share| share.len).sum()
+        self.ledger.used() as usize
     }
 
     /// Whether [`Queue::expire`] has nothing left to do.
     pub(super) fn is_idle(&self) -> bool {
-        self.senders.is_empty() && self.called.is_empty() && self.denied.is_empty()
+        self.owners.is_empty() && self.called.is_empty() && self.denied.is_empty()
     }
 
     pub(super) fn packets(&self) -> impl Iterator<Item = &WaitingPacket> {
-        self.senders
+        self.owners
             .values()
             .flat_map(|share| share.services.values().flatten())
             .map(|waiter| &waiter.packet)
@@ -175,17 +206,17 @@ impl Queue {
             return Err(Outcome::Denied);
         }
 
-        let total = self.len();
+        let owner = call.owner();
         let turn = self.turn;
-        // A new sender queues behind those that wait already.
-        let share = self.senders.entry(sender).or_insert_with(|| Share {
+        // A new owner queues behind those that wait already.
+        let share = self.owners.entry(owner.clone()).or_insert_with(|| Share {
             last_turn: turn,
             ..Share::default()
         });
         let waiters = share.services.entry(id).or_default();
-        // Alone, a sender reaches this limit with half of the packets, or with an eighth for one
-        // Service.
-        let is_full = total + share.len + 6 * waiters.len() >= WAITING_PACKETS_MAX;
+        // One Service leaves room for the owner's others, also when the share is small.
+        let is_full = waiters.len() >= SERVICE_PACKETS_MAX
+            || !self.ledger.has_room(&owner, 3 * waiters.len() as u64);
         let mut same_flow = waiters
             .iter_mut()
             .filter(|it| it.packet.client == client && it.packet.called == called);
@@ -198,7 +229,7 @@ impl Queue {
             };
             return Ok(());
         }
-        if is_full || same_flow.count() >= WAITING_DATAGRAMS_MAX {
+        if is_full || same_flow.count() >= WAITING_DATAGRAMS_MAX || !self.ledger.take(owner, 1) {
             return Err(Outcome::Full);
         }
         waiters.push(Waiter {
@@ -206,7 +237,6 @@ impl Queue {
             call,
             added: now,
         });
-        share.len += 1;
         Ok(())
     }
 
@@ -233,7 +263,7 @@ impl Queue {
         self.remove(|waiter| waiter.waited(now) >= waiter.call.port.timeout)
     }
 
-    /// The next call that is due. Senders take turns, and so do the services of one.
+    /// The next call that is due. Owners take turns, and so do the services of one.
     pub(super) fn next_call(&mut self, now: Instant) -> Option<Call> {
         let is_due = |id| {
             self.called
@@ -252,7 +282,7 @@ impl Queue {
         };
 
         let all = self
-            .senders
+            .owners
             .values_mut()
             .filter_map(|share| Some((due(share)?, share)));
         let (call, share) = all.min_by_key(|(_, share)| (share.last_turn, share.last_service))?;
@@ -273,8 +303,8 @@ impl Queue {
         // Clients take turns, or one that wakes nothing would block those behind it.
         if is_allowed != Some(true)
             && let Some(waiters) = self
-                .senders
-                .get_mut(&call.sender)
+                .owners
+                .get_mut(&call.owner())
                 .and_then(|it| it.services.get_mut(&call.id))
         {
             waiters.sort_by_key(|waiter| waiter.call.source == call.source);
@@ -293,14 +323,14 @@ impl Queue {
 
     fn remove(&mut self, is_taken: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
         let mut taken = Vec::new();
-        self.senders.retain(|_, share| {
+        self.owners.retain(|owner, share| {
             let before = taken.len();
             share.services.retain(|_, waiters| {
                 taken.extend(waiters.extract_if(.., |waiter| is_taken(waiter)));
                 !waiters.is_empty()
             });
-            share.len -= taken.len() - before;
-            share.len > 0
+            self.ledger.release(owner, (taken.len() - before) as u64);
+            !share.services.is_empty()
         });
         taken
     }
@@ -320,7 +350,8 @@ mod tests {
         now: Instant,
     ) -> Result<(), Outcome> {
         let port = Port {
-            service: ObjectName::new("a", "web"),
+            // A hundred Services in each namespace.
+            service: ObjectName::new(format!("n{}", service / 100), "web"),
             name: String::new(),
             protocol,
             timeout: TIMEOUT,
@@ -345,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_leaves_room_for_other_services_and_senders() {
+    fn a_flood_leaves_room_for_other_services_namespaces_and_senders() {
         let mut queue = Queue::default();
         let now = Instant::now();
         let mut flood = |pair| {
@@ -353,12 +384,17 @@ mod tests {
                 .take_while(|client| add(&mut queue, pair, *client, Protocol::Tcp, now).is_ok())
                 .count()
         };
-        assert_eq!(flood((Sender::Outside, 1)), WAITING_PACKETS_MAX / 8);
-        let others: usize = (2..100)
-            .map(|service| flood((Sender::Outside, service)))
-            .sum();
-        assert_eq!(others, WAITING_PACKETS_MAX * 3 / 8);
-        assert_eq!(flood((Sender::Host, 1)), WAITING_PACKETS_MAX / 16);
+        assert_eq!(flood((Sender::Host, 1)), SERVICE_PACKETS_MAX);
+        let others: usize = (2..100).map(|service| flood((Sender::Host, service))).sum();
+        assert_eq!(
+            (SERVICE_PACKETS_MAX + others) as u64,
+            WAITING_PACKETS.share(0)
+        );
+
+        // The ingress proxy, for another namespace.
+        assert!(flood((Sender::Host, 100)) > 500);
+        assert!(flood((Sender::Outside, 1)) > 400);
+        assert!(flood((Sender::Namespace(1), 1)) > 400);
         queue.expire(now + TIMEOUT);
         assert!(queue.is_idle());
     }

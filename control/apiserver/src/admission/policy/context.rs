@@ -13,6 +13,14 @@ use crate::admission::review::{Review, UserAccess};
 use crate::admission::{Admission, Attributes};
 use crate::object::{self, Cached, Served};
 
+/// The parameters in one namespace that a binding of an admission policy selects. The policy is
+/// evaluated for each. With more, it fails, and its `failurePolicy` applies.
+#[doc(alias = "limit")]
+const PARAMS_MAX: usize = 256;
+/// The size of those parameters.
+#[doc(alias = "limit")]
+const PARAMS_BYTES_MAX: usize = 16 << 20;
+
 /// The new object of a request.
 pub(super) enum Subject<'a> {
     /// Policies can change it.
@@ -141,9 +149,9 @@ impl Cluster for Context<'_> {
         kind: &ParamKind,
         namespace: Option<&str>,
         selector: &LabelSelector,
-    ) -> Vec<Value> {
+    ) -> Result<Vec<Value>, String> {
         let Some(served) = self.served(kind) else {
-            return Vec::new();
+            return Ok(Vec::new());
         };
         let prefix = namespace
             .map(|namespace| format!("{namespace}/"))
@@ -152,7 +160,16 @@ impl Cluster for Context<'_> {
         let selected = all
             .iter()
             .filter(|found| selector.matches_by(|key| found.selectable.labels.get(key)));
-        selected.map(|found| found.value()).collect()
+        let selected = Vec::from_iter(selected);
+
+        let bytes: usize = selected.iter().map(|found| found.bytes().len()).sum();
+        if namespace.is_some() && (selected.len() > PARAMS_MAX || bytes > PARAMS_BYTES_MAX) {
+            return Err(format!(
+                "paramRef.selector matches more than {PARAMS_MAX} objects or \
+                 {PARAMS_BYTES_MAX} bytes in the namespace"
+            ));
+        }
+        Ok(selected.iter().map(|found| found.value()).collect())
     }
 
     fn get(&self, kind: &ParamKind, namespace: Option<&str>, name: &str) -> Option<Value> {
