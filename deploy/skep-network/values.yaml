@@ -35,7 +35,8 @@ network:
   tunnelPort: 8472
   # none, wireguard, or wireguard-permissive while you turn it on or off.
   encryption: none
-  # As for kube-controller-manager. With encryption, no packet to these ranges leaves in the clear.
+  # As for kube-controller-manager. Nodes ignore pod CIDRs outside these ranges, and node addresses inside them.
+  # With encryption, no packet to these ranges leaves in the clear.
   clusterCIDRs: []
   # As for kube-apiserver.
   serviceCIDRs: [10.96.0.0/12]
@@ -81,6 +82,9 @@ resources:
     memory: 64Mi
 nodeSelector:
   kubernetes.io/os: linux
+# The nodes for the controller and the uninstall Job, whose tokens are for all nodes. Use a label that a kubelet cannot set, such as
+# one below node-restriction.kubernetes.io/. By default, the Job runs on a control plane node if the cluster has one.
+trustedNodeSelector: {}
 tolerations:
   - operator: Exists
 # The datapath stays in the kernel when a pod exits, and the next pod adopts it, so an update drops no connections.

@@ -1,5 +1,6 @@
 #!/bin/bash
-# Checks who can reach the chart's daemons, and what a daemon's token can change. Changes nothing.
+# Checks who can reach the chart's daemons, and what a daemon's token can change. Checks the same for the uninstall Job, whose
+# role exists meanwhile.
 # Needs KUBECONFIG for a cluster of two nodes, with the chart in kube-system in any mode.
 set -euo pipefail
 work=$(mktemp -d)
@@ -40,15 +41,20 @@ refused "change to status" patch "$own/status" '{"status": {"addresses": [{"type
 refused "no conditions but" patch "$own/status" '{"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}}'
 refused "change to spec\|cannot patch" patch "$own" '{"spec": {"unschedulable": true}}'
 
-# lease NAME HOLDER
+# lease NAME HOLDER [METADATA]
 lease() {
+    local owner="{apiVersion: v1, kind: Node, name: $own, uid: $(kubectl get node "$own" -o 'jsonpath={.metadata.uid}')}"
+    local shape="labels: {skep.io/address-election: ''}, annotations: {skep.io/via: ''}"
     stolen -n kube-node-lease create --dry-run=server --validate=false -f - <<<"---
-{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: $1}, spec: {holderIdentity: $2}}"
+{apiVersion: coordination.k8s.io/v1, kind: Lease, spec: {holderIdentity: $2},
+ metadata: {name: $1, ownerReferences: [${OWNERS-$owner}], ${3-$shape}}}"
 }
 if [ "$mode" = network ]; then
     patch "$own" '{"metadata": {"annotations": {"network.skep.io/wireguard-key-0": "x"}}}' >/dev/null
     lease address.skep.io.192.0.2.1 "$own"
     refused "as the holder" lease address.skep.io.192.0.2.1 "$other"
+    refused "only the label" lease address.skep.io.192.0.2.1 "$own" "annotations: {skep.io/via: ''}"
+    OWNERS='' refused "the only owner" lease address.skep.io.192.0.2.1 "$own"
     refused "its own heartbeat" lease "heartbeat.skep.io.$other" "$own"
     refused "its own heartbeat" stolen -n kube-node-lease delete --dry-run=server lease "$other"
 else
@@ -56,6 +62,18 @@ else
     refused "its own heartbeat" lease "heartbeat.skep.io.$other" "$own"
     refused "its own heartbeat" stolen -n kube-node-lease delete --dry-run=server lease "$other"
 fi
+
+job() { kubectl --as system:serviceaccount:kube-system:skep-network-uninstall -n kube-system --dry-run=server "$@"; }
+kubectl create clusterrolebinding uninstall-test --clusterrole cluster-admin --serviceaccount kube-system:skep-network-uninstall
+trap 'rm -r "$work"; kubectl delete clusterrolebinding uninstall-test' EXIT
+job set env daemonset/skep-network SKEP_REMOVE=true
+job label node "$other" --overwrite network.skep.io/service-proxy=skep
+refused "only set SKEP_REMOVE" job set env daemonset/skep-network OTHER=true
+refused "change to spec.template.spec.containers" job set image daemonset/skep-network skep=other
+refused "change to spec.template.spec" job set serviceaccount daemonset/skep-network other
+refused "change to metadata.labels" job label node "$other" trusted=true
+refused "change to spec" job taint node "$other" other=true:NoExecute
+refused "only delete Skep's Leases" job -n kube-node-lease delete lease "$other"
 
 skep net service list --cluster -A | grep 'default/kubernetes.* all$'
 skep net --node "$other" status -o 'jsonpath={.node}' | grep -Fx "$other"

@@ -5,3 +5,8 @@
 {{- define "skep.server" -}}
 {{ required "set server to the API server's address, e.g. --set server=https://192.0.2.10:6443" .Values.server }}
 {{- end }}
+
+{{- /* The node selector of the pods whose tokens are for all nodes. */}}
+{{- define "skep.trustedNodes" -}}
+{{ toJson (merge (dict) (.Values.trustedNodeSelector | default dict) .Values.nodeSelector) }}
+{{- end }}

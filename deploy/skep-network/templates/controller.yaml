@@ -29,7 +29,7 @@ spec:
       priorityClassName: system-cluster-critical
       serviceAccountName: skep-network-controller
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
+      nodeSelector: {{ include "skep.trustedNodes" . }}
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1

@@ -52,15 +52,29 @@ spec:
     resourceRules:
       - {apiGroups: [coordination.k8s.io], apiVersions: [v1], operations: [CREATE, UPDATE, DELETE], resources: [leases]}
   validations:
-    # Any node deletes the Lease of an address whose holder has failed.
+    # Any node takes over the Lease of an address whose holder has failed.
     - expression: >-
         variables.node != '' && (request.name == 'heartbeat.skep.io.' + variables.node ||
-        {{ eq $.Values.mode "network" }} && request.name.startsWith('address.skep.io.') && request.operation != 'UPDATE')
-      message: a daemon may only write its own heartbeat, and create or delete the Leases of addresses
+        {{ eq $.Values.mode "network" }} && request.name.startsWith('address.skep.io.'))
+      message: a daemon may only write its own heartbeat, and the Leases of addresses
     - expression: >-
         request.operation == 'DELETE' ||
         object.spec.?holderIdentity.orValue('') == variables.node && !has(object.metadata.finalizers)
       message: a daemon's Lease must have its own node as the holder, and no finalizers
+    # So it ends with the Node, and other nodes can see and replace it.
+    - expression: >-
+        request.operation == 'DELETE' ||
+        object.metadata.?ownerReferences.orValue([]).map(it, [it.apiVersion, it.kind, it.name, it.uid]) ==
+        [['v1', 'Node', variables.node, request.userInfo.extra['authentication.kubernetes.io/node-uid'][0]]]
+      message: a daemon's Lease must have its own Node as the only owner
+    {{- if eq $.Values.mode "network" }}
+    - expression: >-
+        request.operation == 'DELETE' ||
+        object.metadata.?labels.orValue({}) == {'skep.io/address-election': ''} &&
+        object.metadata.?annotations.orValue({}).map(key, key) == ['skep.io/via'] &&
+        size(object.metadata.annotations['skep.io/via']) <= 80
+      message: a daemon's Lease must have only the label skep.io/address-election and the annotation skep.io/via
+    {{- end }}
   {{- end }}
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -55,7 +55,20 @@ spec:
       restartPolicy: Never
       serviceAccountName: skep-network-uninstall
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
+      nodeSelector: {{ include "skep.trustedNodes" . }}
+      {{- /* Its token can remove Skep from all nodes. Managed clusters have no control plane nodes. */}}
+      {{- $role := "node-role.kubernetes.io/control-plane" }}
+      {{- $hasControlPlane := false }}
+      {{- range (lookup "v1" "Node" "" "").items }}
+      {{- $hasControlPlane = or $hasControlPlane (hasKey (.metadata.labels | default dict) $role) }}
+      {{- end }}
+      {{- if and $hasControlPlane (not .Values.trustedNodeSelector) }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions: [{key: {{ $role }}, operator: Exists}]
+      {{- end }}
       # Not every taint: the Job must not wait on a node that is down.
       tolerations:
         - {key: node-role.kubernetes.io/control-plane, operator: Exists}
