@@ -13,9 +13,10 @@ use crate::report::Check;
 use crate::run::Run;
 use crate::workload::kubectl;
 
-/// Maps whose entries belong to flows, and expire or are evicted.
-const FLOW_MAPS: [&str; 7] = [
+/// Maps whose entries belong to flows, and expire or are evicted, or move between nodes.
+const FLOW_MAPS: [&str; 8] = [
     "AFFINITY",
+    "ANNOUNCED",
     "CONNTRACK",
     "FRAGMENTS",
     "RECENT",

@@ -1,4 +1,5 @@
-//! One server or node daemon: kills and restarts it, fills its disk, and follows its log.
+//! One server or node daemon: kills and restarts it, fills its disk, sets its clock, and follows
+//! its log.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
@@ -39,7 +40,8 @@ pub(crate) struct Daemon<'a> {
     pub(crate) name: &'a str,
     state: State,
     disk: Disk,
-    is_full: bool,
+    /// The bytes that stay free while the disk is kept full.
+    full_at: Option<u64>,
     /// Whether the disk was full at any time since this process started.
     was_full: bool,
     log: BufReader<File>,
@@ -64,7 +66,7 @@ impl<'a> Daemon<'a> {
             name,
             state: State::Starting(Pid::from_raw(fleet.node_pid(name)?)),
             disk: fleet.disk(name)?,
-            is_full: false,
+            full_at: None,
             was_full: false,
             log: BufReader::new(File::open(fleet.log_path(name))?),
             partial_line: Vec::new(),
@@ -123,27 +125,36 @@ impl<'a> Daemon<'a> {
             Role::Node => fleet.start_node(self.name, &[])?,
         }
         self.state = State::Starting(Pid::from_raw(fleet.node_pid(self.name)?));
-        self.was_full = self.is_full;
+        self.was_full = self.full_at.is_some();
         Ok(())
     }
 
-    pub(crate) fn fill_disk(&mut self) -> Result<()> {
-        self.run.note(&format!("fill the disk of {}", self.name));
-        self.run.tally().full_disks += 1;
-        (self.is_full, self.was_full) = (true, true);
-        self.disk.fill()
+    pub(crate) fn fill_disk(&mut self, free_bytes: u64) -> Result<()> {
+        let name = self.name;
+        self.run.note(&format!(
+            "fill the disk of {name}, except for {free_bytes} bytes"
+        ));
+        self.full_at = Some(free_bytes);
+        self.was_full = true;
+        self.disk.fill_leaving(free_bytes)
+    }
+
+    pub(crate) fn set_clock(&self, offset_s: i64) -> Result<()> {
+        self.run
+            .note(&format!("set the clock of {} to {offset_s:+} s", self.name));
+        self.run.fleet().clock(self.name)?.set(offset_s)
     }
 
     pub(crate) fn free_disk(&mut self) -> Result<()> {
         self.run.note(&format!("free the disk of {}", self.name));
-        self.is_full = false;
+        self.full_at = None;
         self.disk.free()
     }
 
     /// Reads the log, notices an exit, restarts the daemon after one, and keeps a full disk full.
     pub(crate) fn poll(&mut self) -> Result<()> {
-        if self.is_full {
-            self.disk.fill()?;
+        if let Some(free_bytes) = self.full_at {
+            self.disk.fill_leaving(free_bytes)?;
         }
         match self.state {
             State::Exited(at) if at.elapsed() >= RESTART_DELAY => self.start(),

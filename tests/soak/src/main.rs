@@ -1,5 +1,5 @@
-//! The soak test: three servers and three nodes under load, with `kill -9`, partitions and full
-//! disks at random. `docs/development/soak.md` describes the faults and the checks.
+//! The soak test: three servers and three nodes under load, with `kill -9`, partitions, full
+//! disks and clock jumps at random. `docs/development/soak.md` describes the faults and the checks.
 //!
 //! Threads: one injects the faults of the control plane and one those of each node ([`faults`]),
 //! one holds each TCP connection ([`connections`]), and the main thread samples resource usage
@@ -13,6 +13,7 @@ mod census;
 mod connections;
 mod daemon;
 mod faults;
+mod guarantees;
 mod ledger;
 mod report;
 mod run;
@@ -116,6 +117,7 @@ fn start(args: &Args) -> Result<bool> {
         nodes: hosts,
         node_args,
         disk_mib,
+        has_clocks: true,
         ..Options::default()
     };
     let fleet = Fleet::start(
@@ -168,6 +170,7 @@ fn start(args: &Args) -> Result<bool> {
 fn soak(run: &Arc<Run>) -> Result<()> {
     let mut lanes = Lane::all(run)?;
     workload::create_servers(run)?;
+    guarantees::establish(run)?;
     let routes = connections::routes(run)?;
     let connections = connections::open(run, &routes)?;
     let before = Census::take(run)?;
@@ -191,6 +194,8 @@ fn soak(run: &Arc<Run>) -> Result<()> {
         }
         workload::remove_churn(run)?;
         before.check(run)?;
+        guarantees::wait_for_address(run)?;
+        guarantees::check_revocation(run, "all faults")?;
         connections::open(run, &routes).context("new connections after the faults")?;
         lanes.iter_mut().try_for_each(Lane::poll)
     })

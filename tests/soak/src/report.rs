@@ -20,6 +20,8 @@ pub(crate) enum Format {
 pub(crate) enum Check {
     Writes,
     Connections,
+    Addresses,
+    Revocations,
     Leaks,
     Growth,
     Daemons,
@@ -41,6 +43,10 @@ pub(crate) struct Tally {
     pub(crate) quorum_losses: u32,
     pub(crate) partitions: u32,
     pub(crate) full_disks: u32,
+    pub(crate) read_only_stores: u32,
+    pub(crate) clock_jumps: u32,
+    pub(crate) address_probes: u32,
+    pub(crate) revocation_probes: u32,
     pub(crate) stops_on_full_disk: u32,
     pub(crate) longest_recovery_s: f64,
     pub(crate) acknowledged_by_server: [u64; HOSTS],
@@ -173,7 +179,7 @@ impl Report {
         let tally = &self.tally;
         format!(
             "Seed {}, {} s: {} kills ({} of servers, {} of nodes; {} during startup), {} losses of quorum, {} partitions, \
-             {} full disks",
+             {} full disks, {} read-only stores, {} clock jumps",
             self.seed,
             self.duration_s,
             tally.kills(),
@@ -183,6 +189,8 @@ impl Report {
             tally.quorum_losses,
             tally.partitions,
             tally.full_disks,
+            tally.read_only_stores,
+            tally.clock_jumps,
         )
     }
 
@@ -208,6 +216,7 @@ impl Report {
             ..
         } = self.tally;
         let acknowledged = self.tally.acknowledged();
+        let probed = |check, probes: u32| (check, probes > 0, format!("{probes} probes"));
         let rows = [
             (
                 Check::Writes,
@@ -223,6 +232,8 @@ impl Report {
                     "{connections} connections, {requests} requests, longest stall {longest_stall_s:.1} s"
                 ),
             ),
+            probed(Check::Addresses, self.tally.address_probes),
+            probed(Check::Revocations, self.tally.revocation_probes),
             (
                 Check::Leaks,
                 counts_compared > 0,

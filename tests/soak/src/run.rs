@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use kube::Client;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use skep_testkit::cluster::state_dir;
@@ -38,6 +38,8 @@ pub(crate) struct Run {
     pub(crate) load_ended: Flag,
     /// Connections close.
     pub(crate) done: Flag,
+    /// Each fault holds this for reading. One that must be alone holds it for writing.
+    pub(crate) faults: RwLock<()>,
     fleet: Mutex<Fleet>,
     /// A client for each server that is up.
     clients: Mutex<[Option<Client>; HOSTS]>,
@@ -70,6 +72,7 @@ impl Run {
             aborted: Flag::default(),
             load_ended: Flag::default(),
             done: Flag::default(),
+            faults: RwLock::default(),
             fleet: Mutex::new(fleet),
             clients: Mutex::default(),
             tally: Mutex::default(),

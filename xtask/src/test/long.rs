@@ -15,7 +15,8 @@ const END_TO_END: [&str; 7] = [
     // These replace or revoke its credentials.
     "test(/^rotation::/) | test(/^security::a_(revoked|restore)/) | test(fleet::joining)",
     // These fill its disk, its memory or its CPUs.
-    "test(/^faults::.*full_disk/) | test(/^(room|pods::containers)::/) | test(scale_to_zero::two_hundred)",
+    "test(/^faults::.*full_disk/) | test(layer2::a_store_without_space) \
+     | test(/^(room|pods::containers)::/) | test(scale_to_zero::two_hundred)",
     // These start it with other flags, or with another clock.
     "test(/^(clock|clouds|conntrack|http_proxy)::/) | test(/^policy_preview::a_(node_)?policy/) | test(dns::every_pod) \
      | test(ingress::auth_urls_reach)",

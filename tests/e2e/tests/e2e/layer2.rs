@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use skep_e2e::{TestFleet, WITHIN};
-use skep_testkit::fleet::{Family, Options};
+use skep_testkit::cluster::read;
+use skep_testkit::fleet::{Family, Options, SERVER};
 use skep_testkit::{Process, wait_until};
 
 use crate::bgp::ask;
@@ -213,4 +214,82 @@ fn another_node_takes_the_addresses_of_one_that_fails() -> Result<()> {
     );
     assert!(refused.is_err_and(|error| error.to_string().contains("must be a prefix")));
     Ok(())
+}
+
+#[test]
+fn a_store_without_space_keeps_addresses_and_takes_revocations_and_wakes() -> Result<()> {
+    const EXAMPLE: &str = include_str!("../../../../deploy/examples/scale-to-zero.yaml");
+    let binary_mib = u32::try_from(std::fs::metadata(skep_e2e::skep()?)?.len() >> 20)?;
+    let options = Options {
+        disk_mib: Some(400 + binary_mib),
+        ..Options::default()
+    };
+    let test = TestFleet::start("e2e-no-space", options)?;
+    let objects = OBJECTS.split("---").take(2).collect::<Vec<_>>().join("---");
+    test.apply(&objects.replace("edge: 'yes'", ""))?;
+    test.apply(
+        &EXAMPLE
+            .replace("\"60\"", "\"1\"")
+            .replace("[serve]", "[serve, --drain-ms=0]"),
+    )?;
+    let patch = r#"{"spec": {"type": "LoadBalancer"}}"#;
+    test.fleet
+        .kubectl(&["patch", "service", "wiki", "-p", patch])?;
+    test.fleet.skep(&["kubeconfig", "create", "jane"])?;
+    let router = test.fleet.router();
+    let answers = || {
+        wait_until("an answer", WITHIN, || {
+            router
+                .command("ip")?
+                .args(["neighbor", "flush", "to", WEB[0]])
+                .status()?;
+            Ok(ask(&router, WEB[0], "/name").is_ok())
+        })
+    };
+    answers()?;
+    let name = format!("address.skep.io.{}", WEB[0]);
+    let lease = [
+        "get",
+        "lease",
+        "-n",
+        "kube-node-lease",
+        &name,
+        "-o",
+        "jsonpath={..uid}",
+    ];
+    let before = test.fleet.kubectl(&lease)?;
+    test.wait_for(&["pods", "-l", "app=wiki", "-o", "name"], str::is_empty)?;
+
+    // The server then releases its ballast, which is less than ordinary writes need.
+    let disk = test.fleet.disk(SERVER)?;
+    disk.fill_leaving(8 << 20)?;
+    wait_until("the release of the ballast", WITHIN, || {
+        Ok(test
+            .fleet
+            .node_log(SERVER)
+            .contains("releasing the reserved space"))
+    })?;
+    let refused = test
+        .fleet
+        .kubectl(&["create", "configmap", "ordinary"])
+        .unwrap_err();
+    assert!(format!("{refused:#}").contains("space"), "{refused:#}");
+    test.fleet
+        .skep(&["certificate", "revoke", "--user", "jane"])?;
+    answers()?;
+
+    // Now deletions are refused too, for longer than a takeover and an announcement last.
+    disk.fill_leaving(16 << 20)?;
+    std::thread::sleep(std::time::Duration::from_secs(6));
+    let holder = test.fleet.kubectl(&lease)?;
+    router
+        .command("ip")?
+        .args(["neighbor", "flush", "to", WEB[0]])
+        .status()?;
+    let _may_be_asleep = ask(&router, WEB[0], "/name");
+    let neighbor = read(router.command("ip")?.args(["neighbor", "show", WEB[0]]))?;
+    disk.free()?;
+    assert_eq!(holder, before);
+    assert!(neighbor.contains("lladdr"), "{neighbor}");
+    answers()
 }
