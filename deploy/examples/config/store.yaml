@@ -1,2 +1,2 @@
 server:
-  store-quota-mib: 8192
+  store-quota-mib: 16384
