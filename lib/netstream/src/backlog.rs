@@ -18,15 +18,26 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// The Services that a reader has yet to write. Namespaces take turns.
 pub struct Backlog {
-    queue: FairQueue<ObjectName>,
-    /// For each namespace, the numbers of the updates that its queued Services came in.
-    waiting: BTreeMap<String, VecDeque<u64>>,
+    /// The namespace of each waiting Service.
+    queue: FairQueue<String>,
+    /// The Services of each namespace, in order.
+    waiting: BTreeMap<String, VecDeque<(ObjectName, Progress)>>,
+    /// That of the Service that was popped last.
+    current: Progress,
     /// Turns that are finished only at the end of a pause, with their costs.
     paused: Vec<(Instant, Turn, Duration)>,
     /// The number of updates that have ended.
     updates: u64,
     /// The oldest and the latest update that are not written, with their numbers.
     marks: VecDeque<(u64, Mark)>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Progress {
+    /// The number of the update that the Service came in.
+    update: u64,
+    /// The cost of its turns so far.
+    spent: Duration,
 }
 
 /// The pause after work that others could not interrupt, so that most of them meet none.
@@ -40,6 +51,7 @@ impl Default for Backlog {
         Self {
             queue: FairQueue::new(1),
             waiting,
+            current: Progress::default(),
             paused,
             updates,
             marks,
@@ -55,11 +67,12 @@ impl Backlog {
 
     /// Adds a Service of the current update. The caller avoids duplicates.
     pub fn push(&mut self, service: ObjectName) {
-        self.waiting
-            .entry(service.namespace.clone())
-            .or_default()
-            .push_back(self.updates);
-        self.queue.push(&service.namespace.clone(), service);
+        let progress = Progress {
+            update: self.updates,
+            spent: Duration::ZERO,
+        };
+        self.enqueue(&service.namespace.clone())
+            .push_back((service, progress));
     }
 
     /// Records the end of an update.
@@ -73,23 +86,36 @@ impl Backlog {
     pub fn pop(&mut self, now: Instant) -> Option<(Turn, ObjectName)> {
         let ended = self.paused.extract_if(.., |(until, ..)| *until <= now);
         ended.for_each(|(_, turn, cost)| self.queue.finish(turn, cost));
-        let (turn, service) = self.queue.pop()?;
-        if self
-            .waiting
-            .get_mut(&service.namespace)
-            .is_some_and(|all| all.pop_front().is_some() && all.is_empty())
-        {
-            self.waiting.remove(&service.namespace);
+        let (turn, namespace) = self.queue.pop()?;
+
+        let waiting = self.waiting.get_mut(&namespace)?;
+        let (service, progress) = waiting.pop_front()?;
+        if waiting.is_empty() {
+            self.waiting.remove(&namespace);
         }
+        self.current = progress;
         Some((turn, service))
     }
 
-    /// Ends a turn that took `cost` for `entries`.
+    /// Ends the last turn of a Service with `entries`, which took `cost`.
     pub fn finish(&mut self, turn: Turn, entries: u64, cost: Duration, now: Instant) {
+        let pause = pause_after(self.current.spent.saturating_add(cost));
         match entries < LARGE_SERVICE_ENTRIES {
             true => self.queue.finish(turn, cost),
-            false => self.paused.push((now.plus(pause_after(cost)), turn, cost)),
+            false => self.paused.push((now.plus(pause), turn, cost)),
         }
+    }
+
+    /// Ends a turn after which the Service that was popped last is not written completely. It gets
+    /// the next turn of its namespace, at `resume` or later, and its update is not marked before.
+    pub fn suspend(&mut self, turn: Turn, service: ObjectName, cost: Duration, resume: Instant) {
+        let progress = Progress {
+            spent: self.current.spent.saturating_add(cost),
+            ..self.current
+        };
+        self.enqueue(&service.namespace.clone())
+            .push_front((service, progress));
+        self.paused.push((resume, turn, cost));
     }
 
     /// When the next pause ends.
@@ -99,10 +125,11 @@ impl Backlog {
 
     /// Marks the updates as far as they are written. All Services that were popped must be.
     pub fn mark(&mut self) {
-        let oldest = self.waiting.values().filter_map(VecDeque::front).min();
+        let first = self.waiting.values().filter_map(VecDeque::front);
+        let oldest = first.map(|(_, progress)| progress.update).min();
         while let Some((_, mark)) = self
             .marks
-            .pop_front_if(|(number, _)| oldest.is_none_or(|it| *number < *it))
+            .pop_front_if(|(number, _)| oldest.is_none_or(|it| *number < it))
         {
             mark.done();
         }
@@ -110,6 +137,12 @@ impl Backlog {
             .back()
             .into_iter()
             .for_each(|(_, mark)| mark.done_except(self.waiting.keys()));
+    }
+
+    /// Gives a namespace one more turn. The caller adds a Service to the result.
+    fn enqueue(&mut self, namespace: &str) -> &mut VecDeque<(ObjectName, Progress)> {
+        self.queue.push(namespace, namespace.to_owned());
+        self.waiting.entry(namespace.to_owned()).or_default()
     }
 }
 
@@ -176,5 +209,36 @@ mod tests {
         update(8);
         assert_eq!(written_at(2), (String::new(), 0, partial(8)));
         assert_eq!(written_at(3), ("b".to_owned(), 8, None));
+    }
+
+    #[test]
+    fn a_suspended_service_lets_other_namespaces_pass_and_is_acknowledged_at_its_end() {
+        let mut backlog = Backlog::default();
+        let replica = Replica::new("here");
+        let commit = Commit {
+            revision: 7,
+            ..Commit::default()
+        };
+        replica.apply(Vec::new(), &commit).unwrap();
+        let mut items = replica.reader(&[Kind::Service]).items().skip(2);
+        let Some(Some(Item::End(mark))) = items.next().now_or_never() else {
+            panic!("an empty list has ended")
+        };
+        backlog.push(ObjectName::new("large", "a"));
+        backlog.end(mark);
+
+        let now = Instant::now();
+        let cost = Duration::from_millis(1);
+        let (turn, service) = backlog.pop(now).unwrap();
+        backlog.push(ObjectName::new("large", "b"));
+        backlog.suspend(turn, service, cost, now);
+        backlog.push(ObjectName::new("small", "c"));
+
+        for (name, marked) in [("c", 0), ("a", 7), ("b", 7)] {
+            let (turn, service) = backlog.pop(now).unwrap();
+            backlog.finish(turn, 1, cost, now);
+            backlog.mark();
+            assert_eq!((&*service.name, *replica.marked().borrow()), (name, marked));
+        }
     }
 }

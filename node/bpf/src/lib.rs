@@ -89,3 +89,4 @@ pub use skep_abi::{
     BackendKey, Be16, FlowEvent, FlowVerdict, FlowWatch, Metric, OVERLAY_VNI, SNAP_LEN_MAX,
     SNAT_ADDRS_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX,
 };
+pub use skep_tables::Room;

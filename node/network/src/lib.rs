@@ -17,7 +17,8 @@
 //! Tasks: the table in `loops.rs` lists all loops. Besides, there are the socket's server, a
 //! listener for each health check node port, a task for each BGP session and a thread for each BFD
 //! session. The loops for Services, policy and connections to sleeping Services each have a thread.
-//! A service proxy that takes turns with kube-proxy also has a child process, its stand-in.
+//! Another one runs while maps grow for a large Service. A service proxy that takes turns with
+//! kube-proxy also has a child process, its stand-in.
 //!
 //! Channels: each loop reads the replica of the network stream in [`Watches`]. Those for Services,
 //! policy and routing mark the revisions that they have written. Notices reach the writer of

@@ -1,6 +1,8 @@
 //! Writes the kernel's service tables, from Services and EndpointSlices.
 
 mod census;
+mod growth;
+mod steps;
 mod tables;
 mod tracker;
 
@@ -14,6 +16,7 @@ use futures::stream::BoxStream;
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
+use skep_clock::InstantExt as _;
 use skep_informer::Events;
 use skep_netmodel::{NodeIdentity, ZONE};
 use skep_netstream::Item;
@@ -22,9 +25,10 @@ use skep_telemetry::{Buckets, Component, Histogram};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::growth::Growth;
 pub(crate) use self::tables::ServiceTables;
 pub(crate) use self::tracker::Input;
-use self::tracker::{ServiceTracker, TableUpdate};
+use self::tracker::{Progress, ServiceTracker, TableUpdate};
 use crate::inputs::Inputs;
 use crate::load_balancers::{Addresses, LoadBalancers};
 use crate::proxy_health::ProxyHealth;
@@ -33,6 +37,8 @@ use crate::service_health::HealthPorts;
 
 /// How long Services are written before new events are read.
 const ROUND: Duration = Duration::from_millis(5);
+/// How often a large write checks whether the maps have grown.
+const GROWTH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 static PROGRAMMING: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "Latency from an endpoint change to programming the kernel";
@@ -124,6 +130,7 @@ impl ServiceLoop {
         let mut tracker = ServiceTracker::new(identity);
         let mut balancers = LoadBalancers::new(balancers);
         let mut ports = HealthPorts::new(Arc::clone(&health));
+        let mut growth = Growth::new(Arc::clone(tables.datapath()));
         let mut due = None;
 
         while let Some(batch) = inputs.next_until(due.take(), &stop).await {
@@ -140,7 +147,7 @@ impl ServiceLoop {
             });
 
             if !inputs.is_waiting() {
-                match write_round(&mut tracker, &tables, &timing, arrived) {
+                match write_round(&mut tracker, &tables, &mut growth, &timing, arrived) {
                     Ok(next_round) => due = next_round,
                     // The write may have stopped halfway, so only a full one is safe.
                     Err(error) => {
@@ -178,6 +185,7 @@ impl ServiceLoop {
 fn write_round(
     tracker: &mut ServiceTracker,
     tables: &ServiceTables,
+    growth: &mut Growth,
     timing: &Timing,
     arrived: Instant,
 ) -> Result<Option<Instant>> {
@@ -185,11 +193,21 @@ fn write_round(
     let round = Instant::now();
     while let Some((turn, service)) = tracker.backlog.pop(Instant::now()) {
         let began = Instant::now();
-        let entries = tracker.compute(&service);
+        let entries = tracker.compute(&service, |service| tables.specs_of(service));
+        let has_room = |step, rest| growth.ensure_room(step, rest);
+        let progress = tracker.take_step(&service.namespace, has_room);
         let written = write(tracker, tables, timing, arrived);
-        tracker
-            .backlog
-            .finish(turn, entries, began.elapsed(), Instant::now());
+
+        let cost = began.elapsed();
+        let now = Instant::now();
+        let backlog = &mut tracker.backlog;
+        match progress {
+            Progress::Done => backlog.finish(turn, entries, cost, now),
+            Progress::Partial => backlog.suspend(turn, service, cost, now),
+            Progress::NoRoom => {
+                backlog.suspend(turn, service, cost, now.plus(GROWTH_POLL_INTERVAL));
+            }
+        }
         written?;
         if round.elapsed() >= ROUND {
             // That time has passed, so the next round starts once new events are read.

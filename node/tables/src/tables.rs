@@ -3,6 +3,7 @@
 mod affinity;
 mod copies;
 mod edit;
+mod room;
 mod slots;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -14,6 +15,7 @@ use skep_abi::{
 };
 use skep_netmodel::{Change, FrontendAddress, IdSequence, Protocol, Scope, ServiceSpec};
 
+pub use self::room::Room;
 use crate::addresses::{Addresses, wildcard};
 use crate::balancing::{TableKind, algorithm_flag, backend_flags, phase_flags, table_of};
 use crate::service_ids::ServiceIds;

@@ -15,8 +15,8 @@ use crate::{Cause, ObjectName, Problem};
 /// Services of the namespace are not served and get an Event.
 #[doc(alias = "limit")]
 pub(super) const NAMESPACE_SERVICE_ENTRIES_MAX: u64 = 1 << 21;
-/// Table entries for one Service, counted like those of a namespace. A node writes a Service in one
-/// step, for which all others wait. A larger one is not served and gets an Event.
+/// Table entries for one Service, counted like those of a namespace. A node computes a Service in
+/// one step, for which all others wait. A larger one is not served and gets an Event.
 #[doc(alias = "limit")]
 pub(super) const SERVICE_ENTRIES_MAX: u64 = 300_000;
 /// Table entries for the Services of all namespaces on a node. Beyond the limit, the largest

@@ -1,13 +1,16 @@
 //! Replaces full maps with larger ones, under traffic (ADR 166).
 
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Instant;
 
 use skep_abi::NAMES;
-use skep_tables::Full;
+use skep_tables::{Full, Room};
 
 use crate::error::Error;
 use crate::inspect::Inspector;
+use crate::kernel::pin::Pins;
+use crate::kernel::raw_map::RawMap;
 use crate::loader::grow;
 use crate::loader::load::Programs;
 use crate::loader::tracepoint::trace_drops;
@@ -16,6 +19,65 @@ use crate::datapath::Datapath;
 use crate::datapath::state::State;
 
 impl Datapath {
+    /// Whether the service tables can take `room` and keep headroom for other Services, or
+    /// [`Datapath::reserve`] would not help.
+    pub fn has_room(&self, room: Room) -> bool {
+        self.crowded_maps(&self.state(), room).is_empty()
+    }
+
+    /// Enlarges the service tables until they have `room`. Other writes go on while the programs
+    /// are loaded, and wait only for the copy. Does nothing if one of them resizes a map itself.
+    /// Only one call may run at a time.
+    ///
+    /// # Errors
+    /// The kernel has no memory for a map, or the programs cannot be loaded or attached.
+    pub fn reserve(&self, room: Room) -> Result<(), Error> {
+        let start = Instant::now();
+        let state = self.state();
+        let crowded = self.crowded_maps(&state, room);
+        let former = Arc::clone(&state.programs);
+        drop(state);
+        if crowded.is_empty() {
+            return Ok(());
+        }
+
+        let larger = crowded.iter().cloned().map(grow::create);
+        let larger = larger.collect::<Result<Vec<RawMap>, _>>()?;
+        let load = |pins: &_| Programs::load(pins, &self.sizes, self.pods);
+        let programs = self.pins.with_staged(&larger, load)?;
+
+        let mut state = self.state();
+        // These programs may use a map that has been replaced since.
+        if !Arc::ptr_eq(&state.programs, &former) {
+            return Ok(());
+        }
+        let kernel = self.inspect();
+        let install = |map| grow::install(&self.pins, &kernel.maps, map);
+        let installed = larger.iter().try_for_each(install);
+        let switched = installed.and_then(|()| self.switch(&mut state, programs, State::enlarge));
+        // Later writes go to the former maps, so nothing may keep the copies.
+        if switched.is_err() && Arc::ptr_eq(&state.programs, &former) {
+            for spec in larger.iter().map(|map| &map.spec) {
+                self.pins.replace_map(spec, kernel.maps.raw(spec).as_fd())?;
+            }
+            self.attach_points.attach(&self.pins, &former)?;
+        }
+        switched?;
+        drop(state);
+
+        for (full, map) in crowded.iter().zip(&larger) {
+            tracing::info!(
+                map = full.map,
+                from = full.capacity,
+                to = map.capacity()?,
+                took_ms = start.elapsed().as_millis(),
+                in_background = true,
+                "resized full map"
+            );
+        }
+        Ok(())
+    }
+
     /// Repeats `attempt` and enlarges the map that is full, until it succeeds.
     pub(super) fn with_growth<T>(
         &self,
@@ -63,21 +125,7 @@ impl Datapath {
         }
 
         let programs = Programs::load(&self.pins, &self.sizes, self.pods)?;
-
-        // During a migration, the new programs are attached when it completes.
-        if state.migration.is_none() {
-            self.attach_points.attach(&self.pins, &programs)?;
-        }
-
-        let inspector = Arc::new(Inspector::open(self.pins.dir())?);
-        *self.inspector.write() = Arc::clone(&inspector);
-        state.programs = Arc::new(programs);
-        state.reload(&self.pins, &inspector)?;
-
-        // The link of a tracepoint cannot be updated, so it is closed and opened again.
-        if state.tracer.take().is_some() {
-            state.tracer = trace_drops(&self.pins, &state.programs)?;
-        }
+        self.switch(state, programs, State::reload)?;
 
         let took_ms = start.elapsed().as_millis();
         tracing::info!(
@@ -88,5 +136,41 @@ impl Datapath {
             "resized full map"
         );
         Ok(())
+    }
+
+    /// Changes over to the pinned maps, and to programs that use them. `update` adapts the state.
+    fn switch(
+        &self,
+        state: &mut State,
+        programs: Programs,
+        update: fn(&mut State, &Pins, &Inspector) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        // During a migration, the new programs are attached when it completes.
+        if state.migration.is_none() {
+            self.attach_points.attach(&self.pins, &programs)?;
+        }
+
+        let inspector = Arc::new(Inspector::open(self.pins.dir())?);
+        *self.inspector.write() = Arc::clone(&inspector);
+        state.programs = Arc::new(programs);
+        update(state, &self.pins, &inspector)?;
+
+        // The link of a tracepoint cannot be updated, so it is closed and opened again.
+        if state.tracer.take().is_some() {
+            state.tracer = trace_drops(&self.pins, &state.programs)?;
+        }
+        Ok(())
+    }
+
+    /// The maps that must and can grow for `room`.
+    fn crowded_maps(&self, state: &State, room: Room) -> Vec<Full> {
+        // During a migration, and after a panic, the write has to find out.
+        if state.migration.is_some() || self.state.is_poisoned() {
+            return Vec::new();
+        }
+        let names = self.inspect().maps[NAMES].capacity().unwrap_or(u32::MAX);
+        let mut crowded = state.tables.crowded_maps(room, names);
+        crowded.retain(grow::can_grow);
+        crowded
     }
 }

@@ -111,6 +111,20 @@ impl State {
         })
     }
 
+    /// Goes on with larger copies of the service tables, without reading them.
+    pub(super) fn enlarge(&mut self, pins: &Pins, inspector: &Inspector) -> Result<(), Error> {
+        // Former programs that still run must not meet a frontend whose rows their maps lack.
+        sys::grace_period().context(|| "wait for a grace period".to_owned())?;
+        self.rows = MappedRows::open(pins, &BACKENDS, true)?;
+        self.maglev = MappedRows::open(pins, &MAGLEV, true)?;
+        self.tables.enlarge(Limits {
+            frontends: inspector.maps[SVC].capacity()?,
+            rows: self.rows.len(),
+            maglev: self.maglev.len(),
+        });
+        Ok(())
+    }
+
     /// Rereads the tables from the kernel, and keeps all other state.
     pub(super) fn reload(&mut self, pins: &Pins, inspector: &Inspector) -> Result<(), Error> {
         let fresh = Self::restore(pins, inspector, Arc::clone(&self.programs), self.config)?;

@@ -13,6 +13,7 @@ use skep_abi::MapSpec;
 use crate::error::{Context as _, Error};
 use crate::kernel::clsact::Clsact;
 use crate::kernel::probe::is_bpffs;
+use crate::kernel::raw_map::RawMap;
 use crate::kernel::sys;
 
 const BPFFS: &str = "/sys/fs/bpf";
@@ -36,6 +37,8 @@ pub(crate) struct Pins {
     dir: PathBuf,
     /// Set for the daemon, if it attaches tc programs as filters.
     pub(crate) clsact: Option<Arc<Clsact>>,
+    /// The maps whose pins are those of their successors.
+    staged: Vec<&'static str>,
 }
 
 impl Pins {
@@ -43,7 +46,35 @@ impl Pins {
         Self {
             dir: dir.to_owned(),
             clsact: None,
+            staged: Vec::new(),
         }
+    }
+
+    /// Runs `load` with pins in which `maps` stand in for the maps that they will replace.
+    pub(crate) fn with_staged<T>(
+        &self,
+        maps: &[RawMap],
+        load: impl FnOnce(&Self) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let staged = Self {
+            staged: maps.iter().map(|map| map.spec.name).collect(),
+            ..self.clone()
+        };
+        let unpin = || {
+            for map in maps {
+                let _absent = fs::remove_file(staged.map(&map.spec));
+            }
+        };
+        let pin = |map: &RawMap| {
+            sys::pin(map.as_fd(), &staged.map(&map.spec))
+                .context(|| format!("pin map {}", map.spec.name))
+        };
+
+        // A daemon that was killed may have left pins.
+        unpin();
+        let loaded = maps.iter().try_for_each(pin).and_then(|()| load(&staged));
+        unpin();
+        loaded
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -67,6 +98,9 @@ impl Pins {
     }
 
     pub(crate) fn map(&self, spec: &MapSpec) -> PathBuf {
+        if self.staged.contains(&spec.name) {
+            return self.dir.join(MAPS).join(format!("{}_NEXT", spec.name));
+        }
         self.dir.join(MAPS).join(spec.name)
     }
 

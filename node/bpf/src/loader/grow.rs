@@ -26,10 +26,19 @@ const MAP_BYTES_MAX: u32 = 1 << 30;
 /// # Errors
 /// The map cannot grow, or the kernel has no memory. The old map stays.
 pub(crate) fn replace(pins: &Pins, maps: &Maps, full: Full) -> Result<u32, Error> {
-    let Some(spec) = MAPS.iter().find(|spec| spec.name == full.map && spec.grows) else {
-        return Err(full.into());
-    };
-    let Some(entries) = next_size(spec, &full) else {
+    let larger = create(full)?;
+    install(pins, maps, &larger)?;
+    larger.capacity()
+}
+
+/// Whether a map can get the size that it needs.
+pub(crate) fn can_grow(full: &Full) -> bool {
+    growing(full).is_some()
+}
+
+/// Creates the empty successor of a full map.
+pub(crate) fn create(full: Full) -> Result<RawMap, Error> {
+    let Some((spec, entries)) = growing(&full) else {
         return Err(full.into());
     };
 
@@ -39,10 +48,19 @@ pub(crate) fn replace(pins: &Pins, maps: &Maps, full: Full) -> Result<u32, Error
             spec.name, full.capacity
         )
     };
-    let map = RawMap::new(create_map(spec, entries).context(what)?, spec);
-    maps.raw(spec).copy_to(&map)?;
-    pins.replace_map(spec, map.as_fd())?;
-    Ok(entries)
+    Ok(RawMap::new(create_map(spec, entries).context(what)?, spec))
+}
+
+/// Copies a map into its successor, and pins that in its place.
+pub(crate) fn install(pins: &Pins, maps: &Maps, larger: &RawMap) -> Result<(), Error> {
+    maps.raw(&larger.spec).copy_to(larger)?;
+    pins.replace_map(&larger.spec, larger.as_fd())
+}
+
+/// The declaration and the new size of a full map, if it can grow.
+fn growing(full: &Full) -> Option<(&'static MapSpec, u32)> {
+    let spec = MAPS.iter().find(|it| it.name == full.map && it.grows)?;
+    Some((spec, next_size(spec, full)?))
 }
 
 /// The new size of a full map; `None` at the limit. It leaves headroom, because each resize reloads

@@ -1,6 +1,6 @@
 //! Collects the events of the watches and computes the next update of the service tables.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
+use skep_bpf::Room;
 use skep_netmodel::slice::{Origin, Slice};
 use skep_netmodel::{
     Census, Change, Edit, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome,
@@ -16,6 +17,7 @@ use skep_netmodel::{
 };
 use skep_netstream::{Backlog, Mark};
 
+use super::steps::{STEP_ENTRIES, Step, plan_steps};
 use crate::inputs::Listing;
 
 /// An event of one of the watches, all pods with host ports, all node addresses, or the zone.
@@ -62,6 +64,33 @@ impl TableUpdate {
     }
 }
 
+/// How far a namespace's change is after a turn.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// The next update has all that is left of it.
+    Done,
+    /// Further steps follow.
+    Partial,
+    /// The next step waits for larger maps.
+    NoRoom,
+}
+
+/// The rest of a large change, which the model has already made.
+struct LargeWrite {
+    steps: VecDeque<Step>,
+    services: BTreeSet<ObjectName>,
+    /// The addresses that those Services had before.
+    addresses: HashSet<Address>,
+    /// Published after the last step.
+    health: Vec<(ObjectName, Option<HealthCheck>)>,
+    /// The time of its oldest cause.
+    since: Option<Timestamp>,
+    entries: u64,
+}
+
+/// An IP, or none for the node, and a port. A cluster IP has port 0, because it has one owner.
+type Address = (Option<IpAddr>, u16);
+
 /// The state of all watches. Accepts events in any order.
 pub(crate) struct ServiceTracker {
     model: Model,
@@ -71,12 +100,14 @@ pub(crate) struct ServiceTracker {
     slices: Listing<Origin>,
     /// Whether the node's host ports are known.
     host_ports_known: bool,
-    /// Whether the kernel matches the model, except for `pending`.
+    /// Whether the kernel matches the model, except for `pending` and `large`.
     synced: bool,
     /// The last change of each port. A batch may have many versions of one large Service.
     pending: BTreeMap<PortName, Change>,
     pending_edits: Vec<Edit>,
     pending_local: Vec<(IpAddr, bool)>,
+    /// By namespace, whose turns it takes until it is written.
+    large: BTreeMap<String, LargeWrite>,
     problems: Vec<Problem>,
     health: Vec<(ObjectName, Option<HealthCheck>)>,
     /// For each EndpointSlice, the time of its last change.
@@ -100,6 +131,7 @@ impl ServiceTracker {
             pending: BTreeMap::new(),
             pending_edits: Vec::new(),
             pending_local: Vec::new(),
+            large: BTreeMap::new(),
             problems: Vec::new(),
             health: Vec::new(),
             triggers: HashMap::new(),
@@ -129,17 +161,122 @@ impl ServiceTracker {
         }
     }
 
-    /// Computes a Service of the backlog for the next update. Returns the number of entries.
-    pub(crate) fn compute(&mut self, service: &ObjectName) -> u64 {
-        self.computed.extend(self.unwritten.remove(service));
-        let outcome @ Outcome { entries, .. } = self.model.flush_service(service);
+    /// Computes a Service of the backlog for the next update, or for [`ServiceTracker::take_step`]
+    /// if it is large. `written` returns a Service's ports in the tables, sorted by name. Returns
+    /// the number of entries.
+    pub(super) fn compute(
+        &mut self,
+        service: &ObjectName,
+        written: impl Fn(&ObjectName) -> Vec<Arc<ServiceSpec>>,
+    ) -> u64 {
+        if let Some(write) = self.large.get(&service.namespace) {
+            return write.entries;
+        }
+        let since = self.unwritten.remove(service);
+        let mut outcome = self.model.flush_service(service);
+        let entries = outcome.entries;
+
+        // Another namespace that gains or loses by the change would wait for its steps.
+        let services = services_of(&outcome);
+        let is_own = |other: &&ObjectName| other.namespace == service.namespace;
+        if entries <= STEP_ENTRIES || !self.synced || !services.iter().all(is_own) {
+            self.computed.extend(since);
+            self.record(outcome);
+            return entries;
+        }
+
+        let services: BTreeSet<ObjectName> = services.into_iter().cloned().collect();
+        let former: Vec<_> = services.iter().flat_map(written).collect();
+        self.complete_conflicting(&outcome);
+        let changes = std::mem::take(&mut outcome.changes);
+        let write = LargeWrite {
+            steps: plan_steps(&former, &changes, &std::mem::take(&mut outcome.edits)),
+            services,
+            addresses: addresses_of(former.iter()).collect(),
+            health: std::mem::take(&mut outcome.health),
+            since,
+            entries,
+        };
         self.record(outcome);
+        self.large.insert(service.namespace.clone(), write);
         entries
     }
 
-    /// Whether a change of a Service waits for its turn.
+    /// Adds the next step of a namespace's large change to the next update. `has_room` gets the
+    /// room for that step, and for all that are left.
+    pub(super) fn take_step(
+        &mut self,
+        namespace: &str,
+        has_room: impl FnOnce(Room, Room) -> bool,
+    ) -> Progress {
+        let Some(write) = self.large.get_mut(namespace) else {
+            return Progress::Done;
+        };
+        let rooms = write.steps.iter().map(|step| step.room);
+        let rest = rooms.fold(Room::default(), Room::plus);
+        let next = write.steps.front();
+        if next.is_some_and(|step| !has_room(step.room, rest)) {
+            return Progress::NoRoom;
+        }
+
+        if write.steps.len() > 1
+            && let Some(step) = write.steps.pop_front()
+        {
+            self.add_pending(step.changes, step.edits);
+            return Progress::Partial;
+        }
+        if let Some(write) = self.large.remove(namespace) {
+            self.complete(write);
+        }
+        Progress::Done
+    }
+
+    /// Whether a change of a Service is not written completely.
     pub(crate) fn is_waiting(&self, service: &ObjectName) -> bool {
-        self.model.is_deferred(service)
+        let write = self.large.get(&service.namespace);
+        self.model.is_deferred(service) || write.is_some_and(|it| it.services.contains(service))
+    }
+
+    /// Completes the large changes that must not be written after `outcome`: those of the same
+    /// Services, and those whose former ports may still have one of its addresses.
+    fn complete_conflicting(&mut self, outcome: &Outcome) {
+        if self.large.is_empty() {
+            return;
+        }
+        let services = services_of(outcome);
+        let specs = outcome.changes.iter().filter_map(|change| match change {
+            Change::Set(spec) => Some(spec),
+            Change::Remove(_) => None,
+        });
+        let checks = outcome.health.iter().filter_map(|(_, check)| *check);
+        let addresses: HashSet<Address> = addresses_of(specs)
+            .flat_map(|(ip, port)| [(ip, port), (ip, 0)])
+            .chain(checks.map(|check| (None, check.port)))
+            .collect();
+
+        let conflicts = |_: &String, write: &mut LargeWrite| {
+            services.iter().any(|it| write.services.contains(*it))
+                || !addresses.is_disjoint(&write.addresses)
+        };
+        let conflicting: Vec<_> = self.large.extract_if(.., conflicts).collect();
+        for (_, write) in conflicting {
+            self.complete(write);
+        }
+    }
+
+    /// Adds all that is left of a large change to the next update.
+    fn complete(&mut self, write: LargeWrite) {
+        for step in write.steps {
+            self.add_pending(step.changes, step.edits);
+        }
+        self.health.extend(write.health);
+        self.computed.extend(write.since);
+    }
+
+    fn add_pending(&mut self, changes: Vec<Change>, edits: Vec<Edit>) {
+        let named = changes.into_iter().map(|it| (it.name().clone(), it));
+        self.pending.extend(named);
+        self.pending_edits.extend(edits);
     }
 
     fn handle(&mut self, input: Input) {
@@ -161,13 +298,8 @@ impl ServiceTracker {
     fn record(&mut self, outcome: Outcome) {
         // Before the first full write, single changes are not needed.
         if self.synced {
-            self.pending.extend(
-                outcome
-                    .changes
-                    .into_iter()
-                    .map(|change| (change.name().clone(), change)),
-            );
-            self.pending_edits.extend(outcome.edits);
+            self.complete_conflicting(&outcome);
+            self.add_pending(outcome.changes, outcome.edits);
             self.pending_local.extend(outcome.local);
             outcome
                 .deferred
@@ -269,6 +401,9 @@ impl ServiceTracker {
     /// A write failed. Its changes are no longer pending, so the next write must be a full one.
     pub(crate) fn resync(&mut self) {
         self.synced = false;
+        for write in std::mem::take(&mut self.large).into_values() {
+            self.complete(write);
+        }
     }
 
     /// The invalid fields that were found since the last call.
@@ -322,6 +457,26 @@ fn service_of(input: &Input) -> Option<(&String, &String)> {
             .zip(slice.service.as_ref()),
         _ => None,
     }
+}
+
+/// The Services whose ports or health checks have changed.
+fn services_of(outcome: &Outcome) -> BTreeSet<&ObjectName> {
+    let changed = outcome.changes.iter().map(|change| &change.name().service);
+    let mut services: Vec<_> = changed.collect();
+    // The changes of a Service follow each other.
+    services.dedup();
+    services.extend(outcome.health.iter().map(|(service, _)| service));
+    services.into_iter().collect()
+}
+
+fn addresses_of<'a>(
+    specs: impl Iterator<Item = &'a Arc<ServiceSpec>>,
+) -> impl Iterator<Item = Address> {
+    specs.flat_map(|spec| &spec.frontends).map(|frontend| {
+        let ip = frontend.address.ip().map(|ip| ip.to_canonical());
+        let is_whole = frontend.address.is_internal();
+        (ip, if is_whole { 0 } else { frontend.port })
+    })
 }
 
 fn name_of(object: &impl ResourceExt) -> ObjectName {
@@ -488,10 +643,108 @@ mod tests {
         }
         assert!(tracker.next_update().is_none());
         let (_turn, service) = tracker.backlog.pop(now).unwrap();
-        assert!(tracker.compute(&service) > 0 && tracker.backlog.is_empty());
+        assert!(tracker.compute(&service, |_| Vec::new()) > 0 && tracker.backlog.is_empty());
         let Some(TableUpdate::Changes { changes, .. }) = tracker.next_update() else {
             panic!("a change is a change")
         };
         assert!(changes[0].to_string().ends_with("[10.42.0.6:8080]"));
+    }
+
+    /// A tracker, and the ports that its updates have written.
+    struct Node {
+        tracker: ServiceTracker,
+        written: BTreeMap<PortName, Arc<ServiceSpec>>,
+    }
+
+    impl Node {
+        fn new() -> Self {
+            let mut tracker = ServiceTracker::new(NodeIdentity::default());
+            listed(&mut tracker);
+            tracker.handle(Input::Slice(Event::InitDone));
+            tracker.next_update().unwrap();
+            let written = BTreeMap::new();
+            Self { tracker, written }
+        }
+
+        /// Sets the only Service of a namespace.
+        fn apply(&mut self, namespace: &str, address: &str, ports: u16) {
+            let port = |it| serde_json::json!({ "name": format!("p{it}"), "port": it });
+            let json = serde_json::json!({
+                "metadata": { "name": "web", "namespace": namespace },
+                "spec": { "clusterIP": address, "ports": Vec::from_iter((1..=ports).map(port)) },
+            });
+            let event = Event::Apply(skep_codec::from_value(json).unwrap());
+            self.tracker.handle_all(vec![Input::Service(event)], |_| ());
+        }
+
+        /// Takes the next turn as the loop does. Returns its namespace.
+        fn turn(&mut self, has_room: bool) -> Option<String> {
+            let now = std::time::Instant::now();
+            let cost = Duration::from_millis(1);
+            let (turn, service) = self.tracker.backlog.pop(now)?;
+            let namespace = service.namespace.clone();
+            self.tracker.compute(&service, |service| {
+                let all = self.written.values().cloned();
+                all.filter(|spec| spec.name.service == *service).collect()
+            });
+            match self.tracker.take_step(&namespace, |_, _| has_room) {
+                Progress::Done => self.tracker.backlog.finish(turn, 0, cost, now),
+                _ => self.tracker.backlog.suspend(turn, service, cost, now),
+            }
+
+            if let Some(TableUpdate::Changes { changes, .. }) = self.tracker.next_update() {
+                for change in changes {
+                    match change {
+                        Change::Set(spec) => self.written.insert(spec.name.clone(), spec),
+                        Change::Remove(name) => self.written.remove(&name),
+                    };
+                }
+            }
+            Some(namespace)
+        }
+
+        fn ports(&self, namespace: &str) -> usize {
+            let names = self.written.keys();
+            names.filter(|it| it.service.namespace == namespace).count()
+        }
+    }
+
+    #[test]
+    fn another_namespace_is_served_while_a_large_service_is_written_or_waits_for_room() {
+        let mut node = Node::new();
+        let large = ObjectName::new("large", "web");
+        node.apply("large", "10.96.1.1", 1_000);
+        node.turn(true);
+        let first = node.ports("large");
+        assert!((1..200).contains(&first), "{first}");
+
+        node.apply("small", "10.96.1.2", 1);
+        assert_eq!(node.turn(true).unwrap(), "small");
+        assert_eq!(node.turn(false).unwrap(), "large");
+        node.apply("other", "10.96.1.3", 1);
+        assert_eq!(node.turn(false).unwrap(), "other");
+        let ports = ["large", "small", "other"].map(|it| node.ports(it));
+        assert_eq!(ports, [first, 1, 1]);
+        assert!(node.tracker.is_waiting(&large));
+
+        // A change in between follows the write that has begun.
+        node.apply("large", "10.96.1.1", 900);
+        while node.turn(true).is_some() {}
+        assert_eq!(node.ports("large"), 900);
+        assert!(!node.tracker.is_waiting(&large));
+    }
+
+    #[test]
+    fn a_cluster_ip_is_given_up_entirely_when_another_service_gets_it() {
+        let mut node = Node::new();
+        node.apply("large", "10.96.1.1", 1_000);
+        while node.turn(true).is_some() {}
+        node.apply("large", "None", 0);
+        node.turn(true);
+        assert!((1..1_000).contains(&node.ports("large")));
+
+        node.apply("small", "10.96.1.1", 1);
+        assert_eq!(node.turn(true).unwrap(), "small");
+        assert_eq!(["large", "small"].map(|it| node.ports(it)), [0, 1]);
     }
 }

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use skep_bpf::{Datapath, Error, Inspector, detach_all};
+use skep_bpf::{Datapath, Error, Inspector, Room, detach_all};
 use skep_netmodel::{Backend, BackendState, Change, Edit, Protocol, ServiceSpec};
 use skep_netns::{World, call_tcp, cluster_ip, service};
 
@@ -309,6 +309,49 @@ fn a_pod_is_added_although_the_map_of_names_is_full() {
     );
     (0..2).try_for_each(|pod| world.adopt_pod(pod)).unwrap();
     assert_eq!(size_of(&world, "NAMES"), 3);
+}
+
+#[test]
+fn services_are_written_while_room_is_reserved_for_a_large_one() {
+    let world = small(2, 16, 16);
+    let datapath = world.datapath();
+    let numbered = |number: u8| {
+        let frontend = cluster_ip(Ipv4Addr::new(10, 96, 1, number), 80);
+        let name = format!("s{number}");
+        service(&name, Protocol::Tcp, &[frontend], &world.backends())
+    };
+    let large: Vec<Change> = (0..40).map(numbered).collect();
+    let rooms = large.iter().map(|change| Room::of(spec(change)));
+    let room = rooms.fold(Room::default(), Room::plus);
+    assert!(!datapath.has_room(room));
+
+    // The successor of a map is pinned exactly while the programs are loaded.
+    let staged = world.pin_dir().join("maps/SVC_NEXT");
+    std::thread::scope(|scope| {
+        let growth = scope.spawn(|| world.node.enter(|| datapath.reserve(room)));
+        while !staged.exists() {
+            assert!(!growth.is_finished());
+            std::thread::yield_now();
+        }
+        datapath.apply_services(&[web(&world, 0..2)]).unwrap();
+        assert!(staged.exists(), "the write has waited for the programs");
+        while !growth.is_finished() {
+            call_tcp(&world.pods[0].netns, VIP).unwrap();
+        }
+        growth.join().unwrap().unwrap().unwrap();
+    });
+
+    assert!(datapath.has_room(room) && !staged.exists());
+    let sizes = || ["SVC", "BACKENDS"].map(|map| size_of(&world, map));
+    let reserved = sizes();
+    datapath.apply_services(&large[..25]).unwrap();
+    assert_eq!(sizes(), reserved);
+    for address in [*VIP.ip(), Ipv4Addr::new(10, 96, 1, 24)] {
+        call_tcp(&world.pods[0].netns, SocketAddrV4::new(address, 80)).unwrap();
+    }
+    let web = web(&world, 0..2);
+    let all = large[..25].iter().chain([&web]).map(spec);
+    assert_eq!(datapath.inspect().verify_services(all).unwrap(), []);
 }
 
 #[test]
