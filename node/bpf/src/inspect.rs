@@ -18,6 +18,7 @@ pub(crate) mod policy;
 pub(crate) mod programs;
 mod raw;
 pub(crate) mod remote;
+pub(crate) mod selection;
 pub(crate) mod sockets;
 pub(crate) mod stats;
 pub(crate) mod waiting;
@@ -36,6 +37,7 @@ use skep_netmodel::ServiceTranslation;
 use skep_tables::{Dump, ServiceRow, decode_frontends, decode_services};
 
 use crate::error::{Context as _, Error};
+use crate::inspect::selection::IsSelected;
 use crate::maps::Maps;
 
 use crate::kernel::mapped::MappedRows;
@@ -286,13 +288,21 @@ impl Inspector {
     }
 
     pub(crate) fn names(&self, kind: u32) -> Result<HashMap<u32, String>, Error> {
-        let names = self.maps[NAMES]
-            .dump()?
-            .into_iter()
-            .filter(|(key, _)| key.kind == kind);
-        Ok(names
-            .map(|(key, name)| (key.id, name.as_str().to_owned()))
-            .collect())
+        self.select_names(kind, &|_| true)
+    }
+
+    pub(crate) fn select_names(
+        &self,
+        kind: u32,
+        is_selected: IsSelected<'_>,
+    ) -> Result<HashMap<u32, String>, Error> {
+        let mut names = HashMap::new();
+        self.maps[NAMES].visit(|key, name| {
+            if key.kind == kind && is_selected(name.as_str()) {
+                names.insert(key.id, name.as_str().to_owned());
+            }
+        })?;
+        Ok(names)
     }
 
     fn map_row(&self, spec: &MapSpec) -> Result<MapRow, Error> {

@@ -61,6 +61,7 @@ pub use inspect::flood::FloodRow;
 pub use inspect::kernel_drops::KernelDrops;
 pub use inspect::programs::ProgramRow;
 pub use inspect::remote::RemoteRow;
+pub use inspect::selection::{Admit, IsSelected};
 pub use inspect::sockets::{RemovedBackend, UdpSocketId};
 pub use inspect::stats::ServiceStatsRow;
 pub use inspect::waiting::{Sender, WaitingPacket, WaitingPackets};

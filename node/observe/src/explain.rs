@@ -242,12 +242,8 @@ impl Names<'_> {
         proto: Option<u8>,
     ) -> Result<Vec<Target>, ExplainError> {
         let mut found: Vec<Target> = Vec::new();
-        for row in self
-            .kernel
-            .services_briefly()?
-            .into_iter()
-            .filter(|row| row.kind == "ClusterIP")
-        {
+        let is_named = |list: &str| port_name(list).split(':').next() == Some(name);
+        for row in self.kernel.select_frontends(&is_named)? {
             let number = port
                 .and_then(|port| port.parse().ok())
                 .filter(|number| row.serves(*number))
@@ -266,10 +262,10 @@ impl Names<'_> {
                 _ => continue,
             };
             let current = port_name(&row.name);
-            let (service, own_port) = current.split_once(':').unwrap_or((current, ""));
+            let own_port = current.split_once(':').map_or("", |(_, port)| port);
             let is_port =
                 port.is_none_or(|port| port == own_port || port.parse() == Ok(target.port));
-            if service == name && is_port && proto.is_none_or(|proto| proto == target.proto) {
+            if is_port && proto.is_none_or(|proto| proto == target.proto) {
                 found.push(target);
             }
         }

@@ -108,8 +108,12 @@ impl Watcher {
             return true;
         }
         let backends = self.backends.get(|| {
-            let services = kernel.services().unwrap_or_default().into_iter();
+            let is_named = |name: &str| name.starts_with(&self.wanted.service);
+            let services = kernel.select_services(&is_named, true, &|_, _| true);
             let backends = services
+                .into_iter()
+                .flatten()
+                .flatten()
                 .filter(|row| self.watch.services.contains(&row.id))
                 .flat_map(|row| row.backend_ends());
             backends
@@ -127,12 +131,13 @@ impl Watcher {
 }
 
 impl FlowWatchers {
-    /// Adds a watcher, which is removed when the receiver is dropped, or sends it the history.
-    /// Blocks, within a Tokio runtime.
+    /// Adds a watcher, which is removed when the receiver is dropped, or sends it the history of
+    /// the addresses that `is_shown` accepts. Blocks, within a Tokio runtime.
     pub(crate) fn add(
         &self,
         sources: Sources,
         wanted: v1::WatchFlowsRequest,
+        is_shown: &dyn Fn(IpAddr) -> bool,
     ) -> Result<mpsc::Receiver<Vec<v1::FlowEvent>>, Status> {
         let datapath = sources
             .datapath
@@ -159,7 +164,7 @@ impl FlowWatchers {
 
         // The history is read once, and needs no slot in the kernel.
         if watcher.wanted.since_s != 0 {
-            return send_history(watcher, &kernel, sources).map(|()| receiver);
+            return send_history(watcher, &kernel, sources, is_shown).map(|()| receiver);
         }
 
         let mut slots = self.0.lock();
@@ -208,7 +213,12 @@ impl Sources {
 }
 
 /// Sends the flow history as one batch. Its pods are those that have the addresses now.
-fn send_history(mut watcher: Watcher, kernel: &Inspector, sources: Sources) -> Result<(), Status> {
+fn send_history(
+    mut watcher: Watcher,
+    kernel: &Inspector,
+    sources: Sources,
+    is_shown: &dyn Fn(IpAddr) -> bool,
+) -> Result<(), Status> {
     let kept = kernel.recent_flows(
         Duration::from_secs(watcher.wanted.since_s.into()),
         &watcher.watch,
@@ -219,16 +229,17 @@ fn send_history(mut watcher: Watcher, kernel: &Inspector, sources: Sources) -> R
         names: Names::default(),
     };
 
+    let mut kept = kept.map_err(|error| failed(&error))?;
+    kept.retain(|(event, _)| {
+        is_shown(event.dst.into()) || decoder.source(kernel, event).is_some_and(is_shown)
+    });
+
     let message = |(event, count)| v1::FlowEvent {
         count: (count != 0).then_some(count),
         ..decoder.message(kernel, &event)
     };
 
-    let mut batch: Vec<_> = kept
-        .map_err(|error| failed(&error))?
-        .into_iter()
-        .map(message)
-        .collect();
+    let mut batch: Vec<_> = kept.into_iter().map(message).collect();
     batch.retain(|event| watcher.wants(kernel, event));
     watcher
         .sender
@@ -383,8 +394,8 @@ struct Decoder {
 #[derive(Default)]
 struct Names {
     services: HashMap<u32, Option<String>>,
-    /// `namespace/name` by cluster IP, once one was needed.
-    cluster_ips: Scan<HashMap<IpAddr, String>>,
+    /// The id of a service port by cluster IP, once one was needed.
+    cluster_ips: Scan<HashMap<IpAddr, u32>>,
     pods: HashMap<IpAddr, Option<String>>,
     netns: Namespaces,
 }
@@ -533,12 +544,8 @@ impl Reader {
 
 impl Decoder {
     fn message(&mut self, kernel: &Inspector, event: &FlowEvent) -> v1::FlowEvent {
-        let mut source = (!event.src.is_none()).then(|| IpAddr::from(event.src));
+        let source = self.source(kernel, event);
         let destination = IpAddr::from(event.dst);
-        // A socket hook runs before the source address is chosen, and reports the namespace.
-        if event.netns != 0 {
-            source = self.address_in(kernel, event.netns, destination.is_ipv4());
-        }
 
         let reason = Metric::ALL
             .into_iter()
@@ -602,6 +609,14 @@ impl Decoder {
         }
     }
 
+    fn source(&mut self, kernel: &Inspector, event: &FlowEvent) -> Option<IpAddr> {
+        // A socket hook runs before the source address is chosen, and reports the namespace.
+        if event.netns != 0 {
+            return self.address_in(kernel, event.netns, event.dst.is_v4());
+        }
+        (!event.src.is_none()).then(|| event.src.into())
+    }
+
     /// The address of a local pod, or of the node, by its network namespace.
     fn address_in(&mut self, kernel: &Inspector, netns: u64, v4: bool) -> Option<IpAddr> {
         if let Ok((own, address)) = kernel.own_netns(v4)
@@ -639,18 +654,10 @@ impl Names {
     }
 
     fn service_at(&mut self, kernel: &Inspector, address: IpAddr) -> Option<String> {
-        let all = self.cluster_ips.get(|| {
-            let rows = kernel
-                .services_briefly()
-                .unwrap_or_default()
-                .into_iter()
-                .filter(|row| row.kind == "ClusterIP");
-            rows.filter_map(|row| {
-                Some((row.address, row.name.split([':', ' ']).next()?.to_owned()))
-            })
-            .collect()
-        });
-        all.get(&address).cloned()
+        let read = || kernel.cluster_ips().unwrap_or_default();
+        let id = *self.cluster_ips.get(read).get(&address)?;
+        let port = self.service(kernel, id)?;
+        Some(port.split(':').next()?.to_owned())
     }
 
     fn pod(&mut self, kernel: &Inspector, sources: &Sources, address: IpAddr) -> Option<String> {

@@ -73,18 +73,7 @@ pub fn endpoints(kernel: &Inspector, with_ifnames: bool) -> Result<Vec<v1::Endpo
 /// # Errors
 /// A map cannot be read.
 pub fn policy(kernel: &Inspector) -> Result<Vec<v1::PolicyRow>, Error> {
-    let row = |row: PolicyEntry| v1::PolicyRow {
-        subject_id: row.subject_id,
-        subject: row.subject,
-        direction: row.direction.to_owned(),
-        peer_id: row.peer_id,
-        peer: row.peer,
-        ports: row.ports,
-        verdict: row.verdict.to_owned(),
-        rule: row.rule,
-        hits: row.hits,
-    };
-    Ok(kernel.policy()?.into_iter().map(row).collect())
+    Ok(kernel.policy()?.into_iter().map(policy_row).collect())
 }
 
 /// Stats of the services that had clients on this node.
@@ -107,14 +96,7 @@ pub fn service_stats(
 /// # Errors
 /// A map cannot be read.
 pub fn identities(kernel: &Inspector) -> Result<Vec<v1::Identity>, Error> {
-    let row = |row: IdentityEntry| v1::Identity {
-        address: row.address,
-        id: row.id,
-        labels: row.labels,
-        namespace_id: row.namespace_id,
-        enforced: row.enforced,
-    };
-    Ok(kernel.identities()?.into_iter().map(row).collect())
+    Ok(kernel.identities()?.into_iter().map(identity).collect())
 }
 
 /// Prefixes of the cluster.
@@ -232,7 +214,31 @@ fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-fn service(mut row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
+pub(crate) fn policy_row(row: PolicyEntry) -> v1::PolicyRow {
+    v1::PolicyRow {
+        subject_id: row.subject_id,
+        subject: row.subject,
+        direction: row.direction.to_owned(),
+        peer_id: row.peer_id,
+        peer: row.peer,
+        ports: row.ports,
+        verdict: row.verdict.to_owned(),
+        rule: row.rule,
+        hits: row.hits,
+    }
+}
+
+pub(crate) fn identity(row: IdentityEntry) -> v1::Identity {
+    v1::Identity {
+        address: row.address,
+        id: row.id,
+        labels: row.labels,
+        namespace_id: row.namespace_id,
+        enforced: row.enforced,
+    }
+}
+
+pub(crate) fn service(mut row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
     let backends = std::mem::take(&mut row.backends)
         .into_iter()
         .map(|one| backend(row.destinations(&one), one, open))

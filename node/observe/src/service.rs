@@ -174,10 +174,11 @@ impl InspectService {
     }
 
     /// As [`InspectService::read`], with a count of the backends' open connections.
-    async fn read_counted<T: Send + 'static>(
-        &self,
-        read: fn(&Inspector, Option<&OpenConnections>) -> Result<T, Error>,
-    ) -> Result<T, Status> {
+    pub(crate) async fn read_counted<T, F>(&self, read: F) -> Result<T, Status>
+    where
+        T: Send + 'static,
+        F: FnOnce(&Inspector, Option<&OpenConnections>) -> Result<T, Error> + Send + 'static,
+    {
         let verifiers = self.verifiers.clone();
         let count = move || {
             verifiers
@@ -320,6 +321,15 @@ impl InspectService {
         &self,
         wanted: v1::WatchFlowsRequest,
     ) -> Result<mpsc::Receiver<Vec<v1::FlowEvent>>, Status> {
+        self.flows_of(wanted, |_| true).await
+    }
+
+    /// The same. Of the history, only the events with an end that `is_shown` accepts are decoded.
+    pub(crate) async fn flows_of(
+        &self,
+        wanted: v1::WatchFlowsRequest,
+        is_shown: impl Fn(IpAddr) -> bool + Send + 'static,
+    ) -> Result<mpsc::Receiver<Vec<v1::FlowEvent>>, Status> {
         let watchers = self.watchers.clone();
         let sources = Sources {
             node: self.node.clone(),
@@ -327,7 +337,7 @@ impl InspectService {
             network: self.network.clone(),
             known: self.verifiers.clone(),
         };
-        blocking(move || watchers.add(sources, wanted)).await?
+        blocking(move || watchers.add(sources, wanted, &is_shown)).await?
     }
 
     /// Differences between the desired state and the kernel's.

@@ -1,7 +1,9 @@
 //! Serves the users of one namespace, who must learn nothing of others (ADR 347).
 //!
-//! Nouns and parameters are refused or ignored unless they are listed here.
+//! Nouns and parameters are refused or ignored unless they are listed here. Tables are read only as
+//! far as they are the namespace's, and `rows` checks each row again.
 
+mod budget;
 mod explain;
 mod flows;
 mod rows;
@@ -10,20 +12,19 @@ mod scope;
 use std::time::{Duration, Instant};
 
 use futures::stream::BoxStream;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use skep_bpf::{Error, Inspector, OpenConnections};
 use skep_fair::FairPool;
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
+use self::budget::Budget;
 use self::flows::Streams;
 use self::scope::Scope;
-use crate::status::{blocking, internal};
-use crate::{InspectService, Query, read, v1};
+use crate::{InspectService, Query, nouns, read, stats, v1};
 
 const TURN_TIMEOUT: Duration = Duration::from_secs(20);
-/// The size of a node's response for `pods/network`. A larger one is an error.
-#[doc(alias = "limit")]
-const RESPONSE_BYTES_MAX: usize = 8 << 20;
+/// Connections that are scanned before a request checks its budget again.
+const SCANNED_CONNECTIONS: usize = 16_384;
 
 /// An [`InspectService`] that is limited to the namespace of each request.
 #[derive(Clone)]
@@ -50,8 +51,16 @@ impl TenantService {
         noun: String,
         query: Query,
     ) -> Result<String, Status> {
+        let client_left = CancellationToken::new();
+        let _guard = client_left.clone().drop_guard();
         self.in_turn(namespace, move |service, scope| async move {
-            answer(&service, scope, &noun, &query).await
+            let budget = Budget::new(client_left);
+            let request = Request {
+                scope,
+                query,
+                budget,
+            };
+            answer(&service, &noun, request).await
         })
         .await
     }
@@ -102,152 +111,169 @@ impl TenantService {
     }
 }
 
-async fn answer(
-    service: &InspectService,
-    scope: Scope,
-    noun: &str,
-    query: &Query,
-) -> Result<String, Status> {
-    let request = Request {
-        service,
-        scope,
-        noun,
-        query: Query::new(),
-    };
-
+async fn answer(service: &InspectService, noun: &str, request: Request) -> Result<String, Status> {
     match noun {
-        "service" => request.filter(rows::services).await,
-        "backend" => {
-            Request {
-                noun: "service",
-                ..request
-            }
-            .filter(|scope, all| read::backends(rows::services(scope, all)))
-            .await
-        }
-        "service-stats" => {
-            request
-                .each(|scope, row: v1::ServiceStats| scope.owns(&row.service).then_some(row))
-                .await
-        }
-        "endpoint" => request.each(rows::endpoint).await,
-        "policy" => request.each(rows::policy).await,
-        "identity" => request.each(rows::identity).await,
+        "service" => request.read_counted(service, Request::services).await,
+        "backend" => request.read_counted(service, Request::backends).await,
+        "service-stats" => request.read_counted(service, Request::stats).await,
+        "endpoint" => request.read(service, Request::endpoints).await,
+        "policy" => request.read(service, Request::policy).await,
+        "identity" => request.read(service, Request::identities).await,
         "ct" | "nat" => {
-            connections(
-                service,
-                request.scope,
-                query.get("target").cloned(),
-                noun == "nat",
-            )
-            .await
+            let only_nat = noun == "nat";
+            request.scope.check(request.parameter("target"))?;
+            let read = move |kernel: &Inspector| request.connections(kernel, only_nat);
+            service.read(read).await?
         }
         // The same as in a pod's resolv.conf.
         "resolver" => service.get(noun, Query::new()).await,
         "traffic" => {
-            request
-                .with(query, &["by", "limit", "service"])
-                .scoped()
-                .await
+            let query = request.into_query(&["by", "limit", "service"]);
+            service.get(noun, query).await
         }
         "dns" | "dns-names" | "dns-queries" | "dns-cache" => {
-            request.with(query, &["after"]).scoped().await
+            service.get(noun, request.into_query(&["after"])).await
         }
-        "drops" => encode(&flows::drops(service, &request.scope).await?),
-        "explain" => encode(&explain::answer(service, request.scope, query).await?),
+        "drops" => {
+            let counters = flows::drops(service, &request.scope).await?;
+            request.budget.encode(&counters)
+        }
+        "explain" => {
+            let explanation = explain::answer(service, request.scope, &request.query).await?;
+            request.budget.encode(&explanation)
+        }
         _ => Err(Status::invalid_argument(format!(
             "{noun} is about the whole node, and requires the permission to get nodes/proxy"
         ))),
     }
 }
 
-async fn connections(
-    service: &InspectService,
+/// A request of a namespace's user.
+struct Request {
     scope: Scope,
-    target: Option<String>,
-    only_nat: bool,
-) -> Result<String, Status> {
-    scope.check(target.as_deref().unwrap_or_default())?;
-    let text = service.read(move |kernel| {
-        let found = kernel.find_connections(|row| {
-            // The real client is the source before translation, and the real server is the
-            // destination after it.
-            [row.before[0], row.after[1]]
-                .iter()
-                .any(|end| scope.pods.contains_key(&end.ip()))
-                && (!only_nat || row.before != row.after)
-        })?;
-        // The target must not match what is hidden.
-        let shown = found.into_iter().map(|row| rows::connection(&scope, row));
-        let wanted = shown.filter(|row| target.as_ref().is_none_or(|target| row.matches(target)));
-        Ok(encode(
-            &wanted.map(crate::nouns::connection).collect::<Vec<_>>(),
-        ))
-    });
-    text.await?
-}
-
-/// A request for the unfiltered rows of a noun.
-struct Request<'a> {
-    service: &'a InspectService,
-    scope: Scope,
-    noun: &'a str,
     query: Query,
+    budget: Budget,
 }
 
-impl Request<'_> {
-    /// Passes on some parameters of the user.
-    fn with(mut self, query: &Query, names: &[&str]) -> Self {
-        self.query.extend(
-            names
-                .iter()
-                .filter_map(|name| Some(((*name).to_owned(), query.get(*name)?.clone()))),
-        );
-        self
+/// The JSON or the refusal, unless a map cannot be read.
+type Answer = Result<Result<String, Status>, Error>;
+
+impl Request {
+    fn parameter(&self, name: &str) -> &str {
+        self.query.get(name).map_or("", String::as_str)
     }
 
-    /// Answers a noun that filters by namespace itself, because it must do so before it aggregates.
-    async fn scoped(mut self) -> Result<String, Status> {
+    /// Some parameters of the user, for a noun that filters by namespace before it aggregates.
+    fn into_query(mut self, names: &[&str]) -> Query {
+        self.query.retain(|name, _| names.contains(&name.as_str()));
         self.query
             .insert("namespace".to_owned(), self.scope.namespace);
-        self.service.get(self.noun, self.query).await
+        self.query
     }
 
-    /// Answers with the rows that `filter` keeps, in the form that it returns.
-    async fn each<T: DeserializeOwned + Serialize + 'static>(
+    async fn read(
         self,
-        filter: fn(&Scope, T) -> Option<T>,
+        service: &InspectService,
+        read: fn(&Self, &Inspector) -> Answer,
     ) -> Result<String, Status> {
-        self.filter(move |scope, all: Vec<T>| {
-            all.into_iter()
-                .filter_map(|row| filter(scope, row))
-                .collect::<Vec<_>>()
-        })
-        .await
+        service.read(move |kernel| read(&self, kernel)).await?
     }
 
-    async fn filter<T: DeserializeOwned, U: Serialize>(
+    async fn read_counted(
         self,
-        filter: impl FnOnce(&Scope, T) -> U + Send + 'static,
+        service: &InspectService,
+        read: fn(&Self, &Inspector, Option<&OpenConnections>) -> Answer,
     ) -> Result<String, Status> {
-        let text = self.service.get(self.noun, self.query).await?;
-        let scope = self.scope;
-        let work = move || {
-            let all = serde_json::from_str(&text).map_err(internal)?;
-            encode(&filter(&scope, all))
+        let answer = service.read_counted(move |kernel, open| read(&self, kernel, open));
+        answer.await?
+    }
+
+    /// The namespace's service ports whose names begin with the parameter `prefix`.
+    fn select_services(
+        &self,
+        kernel: &Inspector,
+        open: Option<&OpenConnections>,
+        is_distinct: bool,
+    ) -> Result<Option<impl Iterator<Item = v1::Service>>, Error> {
+        let prefix = self.parameter("prefix");
+        let is_selected = |name: &str| self.scope.owns(name) && name.starts_with(prefix);
+        let admit = |rows, bytes| self.budget.admit(rows, bytes);
+        let found = kernel.select_services(&is_selected, is_distinct, &admit)?;
+
+        let message = move |row| read::service(row, open);
+        Ok(found.map(move |all| rows::services(&self.scope, all.into_iter().map(message))))
+    }
+
+    fn services(&self, kernel: &Inspector, open: Option<&OpenConnections>) -> Answer {
+        let rows = self.select_services(kernel, open, false)?;
+        Ok(self.budget.encode_rows(rows))
+    }
+
+    fn backends(&self, kernel: &Inspector, open: Option<&OpenConnections>) -> Answer {
+        let services = self.select_services(kernel, open, true)?;
+        let rows = services.map(|all| all.flat_map(|service| service.backends));
+        Ok(self.budget.encode_rows(rows))
+    }
+
+    fn stats(&self, kernel: &Inspector, open: Option<&OpenConnections>) -> Answer {
+        let found = kernel.select_service_stats(&|name| self.scope.owns(name))?;
+        let rows = found.into_iter().map(|row| stats::service_stats(row, open));
+        Ok(self.budget.encode_rows(Some(rows)))
+    }
+
+    /// The node's limit on pods bounds the rows of others.
+    fn endpoints(&self, kernel: &Inspector) -> Answer {
+        let all = read::endpoints(kernel, true)?.into_iter();
+        let rows = all.filter_map(|row| rows::endpoint(&self.scope, row));
+        Ok(self.budget.encode_rows(Some(rows)))
+    }
+
+    fn policy(&self, kernel: &Inspector) -> Answer {
+        let is_selected = |text: &str| rows::is_own_id(&self.scope, text);
+        let admit = |rows, bytes| self.budget.admit(rows, bytes);
+        let found = kernel.select_policy(&is_selected, &admit)?;
+
+        let shown = |row| rows::policy(&self.scope, read::policy_row(row));
+        let rows = found.map(|all| all.into_iter().filter_map(shown));
+        Ok(self.budget.encode_rows(rows))
+    }
+
+    fn identities(&self, kernel: &Inspector) -> Answer {
+        let is_selected = |text: &str| rows::is_own_id(&self.scope, text);
+        let admit = |rows, bytes| self.budget.admit(rows, bytes);
+        let found = kernel.select_identities(&is_selected, &admit)?;
+
+        let shown = |row| rows::identity(&self.scope, read::identity(row));
+        let rows = found.map(|all| all.into_iter().filter_map(shown));
+        Ok(self.budget.encode_rows(rows))
+    }
+
+    fn connections(&self, kernel: &Inspector, only_nat: bool) -> Answer {
+        let target = self.query.get("target");
+        let is_own = |address| self.scope.pods.contains_key(&address);
+        let mut found = Vec::new();
+        let mut keep = |row: skep_bpf::ConnectionRow| {
+            if only_nat && row.before == row.after {
+                return;
+            }
+            // The target must not match what is hidden.
+            let row = rows::connection(&self.scope, row);
+            if target.is_none_or(|it| row.matches(it)) && self.budget.admit(1, row.service.len()) {
+                found.push(row);
+            }
         };
-        blocking(work).await?
-    }
-}
 
-fn encode(value: &impl Serialize) -> Result<String, Status> {
-    let text = serde_json::to_string(value).map_err(internal)?;
-    if text.len() > RESPONSE_BYTES_MAX {
-        return Err(Status::invalid_argument(
-            "the response is too large: ask for one Service or address",
-        ));
+        let mut next = Some(0);
+        while let Some(bucket) = next.filter(|_| self.budget.admit(0, 0)) {
+            next = kernel.scan_connections_of(bucket, SCANNED_CONNECTIONS, is_own, &mut keep)?;
+        }
+
+        found.sort_unstable_by_key(|row| (row.before[1], row.before[0]));
+        let rows = found.into_iter().map(nouns::connection);
+        Ok(self
+            .budget
+            .encode_rows(self.budget.admit(0, 0).then_some(rows)))
     }
-    Ok(text)
 }
 
 /// The error that a tenant may see. Kernel errors may name objects of other namespaces, and clients

@@ -56,7 +56,7 @@ pub use range::{Range, Ranges};
 pub use raw::{MapDump, RawEntry};
 pub use remote::{RemoteDump, RemotePlan, plan_remotes, prefix_key};
 pub use restore::Dump;
-pub use service_map::{Order, fallback_keys};
+pub use service_map::{Order, fallback_keys, service_of_entry};
 pub use show::{MapEntry, Show, client};
 pub use tables::{Limits, Room, Tables, keys as frontend_keys};
 pub use verify::{verify_node_addresses, verify_services};

@@ -74,6 +74,8 @@ pub(crate) trait AnyServiceMap: Sync {
     fn show(&self, entry: &[u8]) -> Option<MapEntry>;
 
     fn raw_key_of(&self, destination: &SvcKey) -> Option<Vec<u8>>;
+
+    fn raw_owner(&self, entry: &RawEntry) -> Option<u32>;
 }
 
 /// All maps that are declared `by Services`. One that lacks [`ServiceMap`] does not compile.
@@ -106,6 +108,12 @@ pub fn fallback_keys(destination: &SvcKey) -> impl Iterator<Item = (&'static Map
     SERVICE_MAPS
         .iter()
         .filter_map(|map| Some((map.spec(), map.raw_key_of(destination)?)))
+}
+
+/// The id of the service that has an entry of a map that is filled from Services.
+pub fn service_of_entry(map: &MapSpec, entry: &RawEntry) -> Option<u32> {
+    let map = SERVICE_MAPS.iter().find(|it| it.spec().name == map.name)?;
+    map.raw_owner(entry)
 }
 
 impl<M: ServiceMap> AnyServiceMap for M {
@@ -173,6 +181,11 @@ impl<M: ServiceMap> AnyServiceMap for M {
 
     fn raw_key_of(&self, destination: &SvcKey) -> Option<Vec<u8>> {
         M::key_of(destination).map(|key| key.as_bytes().to_vec())
+    }
+
+    fn raw_owner(&self, entry: &RawEntry) -> Option<u32> {
+        let (key, value) = entry.decode::<M>()?;
+        Some(M::owner(&key, &value))
     }
 }
 

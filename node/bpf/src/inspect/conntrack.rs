@@ -6,7 +6,7 @@ use std::sync::atomic::{Ordering, fence};
 
 use skep_abi::{
     Be16, CONNTRACK, CT_BUCKETS, CT_COUNTS, CT_TICK_BITS, CtEntry, CtKind, CtRow, CtSlot, CtStatus,
-    CtStatusFlags, CtVerdict, Ip, NAME_SERVICE, RemoteFlags, Tuple, ZONE_NODE,
+    CtStatusFlags, CtVerdict, Ip, NAME_SERVICE, NAMES, NameKey, RemoteFlags, Tuple, ZONE_NODE,
 };
 use skep_logic::ticks_left;
 
@@ -118,15 +118,43 @@ impl Inspector {
         &self,
         bucket: u32,
         count: usize,
+        visit: impl FnMut(ConnectionRow),
+    ) -> Result<Option<u32>, Error> {
+        self.scan_connections_of(bucket, count, |_| true, visit)
+    }
+
+    /// The same for the connections whose real client or server has a wanted address. Others count
+    /// too, but are not decoded.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn scan_connections_of(
+        &self,
+        bucket: u32,
+        count: usize,
+        is_wanted: impl Fn(IpAddr) -> bool,
         mut visit: impl FnMut(ConnectionRow),
     ) -> Result<Option<u32>, Error> {
-        let names = self.names(NAME_SERVICE)?;
+        let mut names = HashMap::new();
+        let mut name_of = |id: u32| -> String {
+            let read = || {
+                let kind = NAME_SERVICE;
+                match self.maps[NAMES].get(&NameKey { kind, id }) {
+                    Ok(Some(name)) => name.as_str().to_owned(),
+                    _ => format!("id {id}"),
+                }
+            };
+            names.entry(id).or_insert_with(read).clone()
+        };
         let ends = |it: &Tuple| {
             [(it.src, it.src_port), (it.dst, it.dst_port)]
                 .map(|(ip, port)| SocketAddr::new(ip.into(), port.get()))
         };
 
         self.visit_buckets(bucket, count, |row, entry, left| {
+            if !is_wanted(row.original.src.into()) && !is_wanted(entry.to.dst.into()) {
+                return;
+            }
             visit(ConnectionRow {
                 proto: row.original.proto,
                 before: ends(&row.original),
@@ -138,10 +166,7 @@ impl Inspector {
                 },
                 service: match entry.service {
                     0 => String::new(),
-                    id => names
-                        .get(&id)
-                        .cloned()
-                        .unwrap_or_else(|| format!("id {id}")),
+                    id => name_of(id),
                 },
                 state: if !row.status.flags.contains(CtStatusFlags::ENDED) {
                     row.status.state.name()

@@ -37,11 +37,8 @@ impl Inspector {
                     .rsplit_once(':')
                     .is_some_and(|(name, _)| name == service)
         };
-        let names = self
-            .names(NAME_SERVICE)?
-            .into_iter()
-            .filter(|(_, name)| is_named(name));
-        let mut ids: Vec<u32> = names.map(|(id, _)| id).collect();
+        let names = self.select_names(NAME_SERVICE, &is_named)?;
+        let mut ids: Vec<u32> = names.into_keys().collect();
         ids.sort_unstable();
         Ok(ids)
     }

@@ -225,7 +225,6 @@ impl Inspector {
         let maps = &self.maps;
         let version = self.maps.version()?;
         let peers = maps[IDENTITIES].dump_at(version)?;
-        let endpoints = maps[ENDPOINTS].dump()?.into_iter();
         Ok(PolicyDump {
             names: self
                 .names(NAME_POLICY)?
@@ -240,14 +239,14 @@ impl Inspector {
                 .collect(),
             blocks: maps[BLOCKS].dump_at(version)?.collect(),
             node: self.config()?.node_policy(),
-            endpoints: endpoints
-                .map(|(address, endpoint)| {
-                    (
-                        IpAddr::from(address),
-                        endpoint.flags & EndpointFlags::POLICY,
-                    )
-                })
-                .collect(),
+            endpoints: self.enforcement()?,
         })
+    }
+
+    /// The policy flags of the local pods.
+    pub(super) fn enforcement(&self) -> Result<BTreeMap<IpAddr, EndpointFlags>, Error> {
+        let endpoints = self.maps[ENDPOINTS].dump()?.into_iter();
+        let flags = endpoints.map(|(ip, it)| (ip.into(), it.flags & EndpointFlags::POLICY));
+        Ok(flags.collect())
     }
 }

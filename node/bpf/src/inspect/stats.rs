@@ -7,6 +7,7 @@ use skep_abi::{LATENCY_BUCKETS, SVC_STATS, latency_floor_us};
 use crate::error::Error;
 use crate::inspect::Inspector;
 use crate::inspect::balance::OpenConnections;
+use crate::inspect::selection::IsSelected;
 
 /// Stats of a service port.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +51,20 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn service_stats(&self) -> Result<Vec<ServiceStatsRow>, Error> {
-        let dump = self.dump()?;
+        self.select_service_stats(&|_| true)
+    }
+
+    /// The same for the selected service ports.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn select_service_stats(
+        &self,
+        is_selected: IsSelected<'_>,
+    ) -> Result<Vec<ServiceStatsRow>, Error> {
+        let mut dump = self.select_dump(is_selected)?;
+        // Ejected backends are among those that are not active.
+        self.load_lists(&mut dump, |frontend| frontend.terminating > 0)?;
         let names: BTreeMap<u32, &str> = dump
             .names
             .iter()
@@ -62,15 +76,14 @@ impl Inspector {
             .map(|(_, frontend)| (frontend.service, dump.ejected(frontend)))
             .collect();
         let mut rows: BTreeMap<&str, ServiceStatsRow> = BTreeMap::new();
-        let mut counted: BTreeMap<u32, _> =
-            self.maps[SVC_STATS].dump_per_cpu()?.into_iter().collect();
+        let counted = self.maps[SVC_STATS].select_per_cpu(|id| names.contains_key(id))?;
+        let mut counted = BTreeMap::from_iter(counted);
         // A service with ejected backends is shown even if it has had no client here.
         for (id, _) in ejected.iter().filter(|(_, count)| **count > 0) {
             counted.entry(*id).or_default();
         }
 
         for (id, per_cpu) in counted {
-            // A program may have counted for a service that was being removed.
             let Some(name) = names.get(&id) else { continue };
             let name = port_name(name);
             let row = rows.entry(name).or_insert_with(|| ServiceStatsRow {

@@ -125,6 +125,15 @@ impl<K: Plain + Default, V: Plain + Default> Table<K, V> {
         }
     }
 
+    /// Passes each element to `each`, in constant memory.
+    pub(crate) fn visit(&self, mut each: impl FnMut(K, V)) -> Result<(), Error> {
+        self.raw.visit(|key, value| {
+            if let Some((key, value)) = K::from_prefix(key).zip(V::from_prefix(value)) {
+                each(key, value);
+            }
+        })
+    }
+
     /// Reads the next batch. Also returns whether it was the last.
     pub(crate) fn next_batch(
         &self,
@@ -143,6 +152,14 @@ impl<K: Plain + Default, V: Plain + Default> Table<K, V> {
 
     /// Reads all elements of a per-CPU hash, with the values of all CPUs.
     pub(crate) fn dump_per_cpu(&self) -> Result<Vec<(K, Vec<V>)>, Error> {
+        self.select_per_cpu(|_| true)
+    }
+
+    /// The same for the elements whose keys are wanted.
+    pub(crate) fn select_per_cpu(
+        &self,
+        is_wanted: impl Fn(&K) -> bool,
+    ) -> Result<Vec<(K, Vec<V>)>, Error> {
         // The kernel pads per-CPU values to 8 bytes.
         const { assert!(size_of::<V>().is_multiple_of(8)) };
         let cpus = possible_cpus()?;
@@ -151,7 +168,7 @@ impl<K: Plain + Default, V: Plain + Default> Table<K, V> {
         loop {
             let (batch, is_last) =
                 self.read_batch(&mut cursor, BATCH_PER_CPU, cpus, <[V]>::to_vec)?;
-            elements.extend(batch);
+            elements.extend(batch.into_iter().filter(|(key, _)| is_wanted(key)));
             if is_last {
                 return Ok(elements);
             }

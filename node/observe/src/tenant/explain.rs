@@ -67,7 +67,7 @@ pub(super) async fn answer(
     Ok(redact(&scope, full, &own, is_local))
 }
 
-/// The namespace's cluster IPs, and those `candidates` that are its pods on any node.
+/// Those `candidates` that are the namespace's cluster IPs, or its pods on any node.
 async fn own_addresses(
     service: &InspectService,
     scope: &Scope,
@@ -76,20 +76,16 @@ async fn own_addresses(
     let known = service.clone();
     let scope = scope.clone();
     let found = service.read(move |kernel| {
-        let frontends = kernel
-            .services_briefly()?
-            .into_iter()
-            .filter(|row| row.kind == "ClusterIP");
-        let mut own: HashSet<_> = frontends
-            .filter(|row| scope.owns(&row.name))
-            .map(|row| row.address)
-            .collect();
+        let cluster_ips = kernel.cluster_ips()?;
+        let mut own = HashSet::new();
         for candidate in candidates {
-            if kernel
-                .pod_name(candidate)?
-                .or_else(|| known.pod_at(candidate))
-                .is_some_and(|pod| scope.owns(&pod))
-            {
+            let owner = match cluster_ips.get(&candidate) {
+                Some(id) => kernel.service_name(*id)?,
+                None => None,
+            };
+            let local = kernel.pod_name(candidate)?;
+            let is_own = |name: Option<String>| name.is_some_and(|name| scope.owns(&name));
+            if is_own(owner) || is_own(local.or_else(|| known.pod_at(candidate))) {
                 own.insert(candidate);
             }
         }

@@ -127,8 +127,9 @@ async fn history(
     scope: &Scope,
     wanted: v1::WatchFlowsRequest,
 ) -> Result<Vec<v1::FlowEvent>, Status> {
+    let pods = scope.pods.clone();
     let all = service
-        .flows(wanted)
+        .flows_of(wanted, move |address| pods.contains_key(&address))
         .await?
         .recv()
         .await

@@ -9,7 +9,10 @@ use skep_bpf::ConnectionRow;
 use super::scope::Scope;
 use crate::v1;
 
-pub(super) fn services(scope: &Scope, mut all: Vec<v1::Service>) -> Vec<v1::Service> {
+pub(super) fn services(
+    scope: &Scope,
+    all: impl IntoIterator<Item = v1::Service>,
+) -> impl Iterator<Item = v1::Service> {
     let mut ids = HashMap::new();
     let mut rows = HashMap::new();
     let renumber = |seen: &mut HashMap<u32, u32>, id| {
@@ -17,8 +20,8 @@ pub(super) fn services(scope: &Scope, mut all: Vec<v1::Service>) -> Vec<v1::Serv
         *seen.entry(id).or_insert(next)
     };
 
-    all.retain(|service| scope.owns(&service.name));
-    for service in &mut all {
+    let own = all.into_iter().filter(|service| scope.owns(&service.name));
+    own.map(move |mut service| {
         // A row may have been reused during the read.
         service
             .backends
@@ -31,8 +34,8 @@ pub(super) fn services(scope: &Scope, mut all: Vec<v1::Service>) -> Vec<v1::Serv
             backend.pod = scope.own(std::mem::take(&mut backend.pod));
         }
         service.base = service.backends.first().map_or(0, |backend| backend.row);
-    }
-    all
+        service
+    })
 }
 
 pub(super) fn endpoint(scope: &Scope, row: v1::Endpoint) -> Option<v1::Endpoint> {
@@ -46,7 +49,18 @@ pub(super) fn endpoint(scope: &Scope, row: v1::Endpoint) -> Option<v1::Endpoint>
 /// Keeps a row whose subject and peer are both visible. Even without its name, a row for a peer
 /// elsewhere would tell that a selector matches.
 pub(super) fn policy(scope: &Scope, row: v1::PolicyRow) -> Option<v1::PolicyRow> {
-    let is_visible = |peer: &str| match peer.split_once(' ') {
+    let is_visible = |end: &str| is_own_id(scope, end) || matches!(end, "anyone" | "any pod");
+    let is_own = scope.owns(&row.rule) && is_visible(&row.subject) && is_visible(&row.peer);
+    is_own.then(|| v1::PolicyRow {
+        subject_id: text_id(&row.subject),
+        peer_id: text_id(&row.peer),
+        ..row
+    })
+}
+
+/// Whether the text of an id in the policy tables names an object of the namespace.
+pub(super) fn is_own_id(scope: &Scope, text: &str) -> bool {
+    match text.split_once(' ') {
         Some(("pods", rest)) => rest
             .split_once('{')
             .is_some_and(|(namespace, _)| namespace == scope.namespace),
@@ -54,15 +68,9 @@ pub(super) fn policy(scope: &Scope, row: v1::PolicyRow) -> Option<v1::PolicyRow>
         Some(("block", rest)) => rest
             .split_once(" of ")
             .is_some_and(|(_, namespace)| namespace == scope.namespace),
-        _ => matches!(peer, "anyone" | "any pod"),
-    };
-
-    let is_own = scope.owns(&row.rule) && is_visible(&row.subject) && is_visible(&row.peer);
-    is_own.then(|| v1::PolicyRow {
-        subject_id: text_id(&row.subject),
-        peer_id: text_id(&row.peer),
-        ..row
-    })
+        Some(("policy", name)) => scope.owns(name),
+        _ => false,
+    }
 }
 
 /// Hides the translation of another namespace's Service. The connections of a pod are deleted with
@@ -115,7 +123,8 @@ mod tests {
         let own: v1::Service =
             from_value(json!({"name": "a/x:80", "id": 1, "base": 1, "backends": backends}))
                 .unwrap();
-        assert_eq!(services(&Scope::example(), from_value(all).unwrap()), [own]);
+        let all: Vec<v1::Service> = from_value(all).unwrap();
+        assert_eq!(Vec::from_iter(services(&Scope::example(), all)), [own]);
     }
 
     #[test]

@@ -54,6 +54,7 @@ mod router;
 mod routing;
 mod ruleset;
 mod sctp;
+mod selection;
 mod sessions;
 mod sizes;
 mod sleep;
