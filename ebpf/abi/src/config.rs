@@ -161,6 +161,11 @@ pub struct Config {
     pub foreign_tunnel_port: u16,
     /// Zero.
     pub pad: u16,
+    /// Before this tick, no new connection is translated. The daemon keeps it in the near future
+    /// while it replaces the connection table (ADR 407).
+    pub paused_until: u64,
+    /// The first row of each [`crate::LruMap`] in `LRU_SLOTS`, and the number of its rows.
+    pub lru_slots: [[u32; 2]; crate::LruMap::COUNT],
 }
 
 /// Whether a thread's name, as in `/proc/PID/comm`, is that of one of Skep's daemons or of
@@ -242,6 +247,6 @@ impl Interface {
 }
 
 layout! {
-    Config = 336,
+    Config = 384,
     Interface = 56,
 }

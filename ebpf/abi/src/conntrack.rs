@@ -13,7 +13,7 @@ maps! {
 
     /// Tracked connections.
     CONNTRACK: Array<u32, CtRow> by Programs {
-        // One owner may use six sevenths, which is over 200,000 connections.
+        // One pod may use 82 %, which is over 200,000 connections.
         entries: 245_760,
         flags: F_MMAPABLE,
         in_explain: InExplain::Copied,
@@ -568,6 +568,37 @@ pub type CtSeed = [u64; size_of::<Tuple>() / 4];
 /// Length of the arrays in [`CtCounts`].
 pub const CT_COUNTERS: usize = 8_192;
 
+/// The group in [`CtRow::owners`] of TCP clients outside the cluster.
+pub const OWNER_OUTSIDE_TCP: u16 = 0;
+/// The group of the host's own connections.
+pub const OWNER_HOST: u16 = 1;
+/// The group of the connections of other nodes.
+pub const OWNER_OTHER_NODES: u16 = 2;
+/// The group of other protocols than TCP from outside. Forged addresses can establish UDP flows,
+/// which must not take the room of TCP.
+pub const OWNER_OUTSIDE_OTHER: u16 = 3;
+/// The group of the cluster's connections in the table's reserve (ADR 407).
+pub const OWNER_RESERVE: u16 = 4;
+/// [`OWNER_OUTSIDE_TCP`] in the reserve.
+pub const OWNER_RESERVE_TCP: u16 = 5;
+/// [`OWNER_OUTSIDE_OTHER`] in the reserve.
+pub const OWNER_RESERVE_OTHER: u16 = 6;
+
+/// Whether a group in [`CtRow::owners`] is one of clients outside the cluster.
+#[inline(always)]
+pub const fn is_outside(group: u16) -> bool {
+    matches!(
+        group,
+        OWNER_OUTSIDE_TCP | OWNER_OUTSIDE_OTHER | OWNER_RESERVE_TCP | OWNER_RESERVE_OTHER
+    )
+}
+
+/// Whether a group in [`CtRow::owners`] is one of the reserve.
+#[inline(always)]
+pub const fn is_reserve(group: u16) -> bool {
+    matches!(group, OWNER_RESERVE..=OWNER_RESERVE_OTHER)
+}
+
 /// The only row of `CT_COUNTS`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
@@ -583,6 +614,16 @@ pub struct CtCounts {
     pub pairs: [i32; CT_COUNTERS],
     /// The daemon that creates the table writes this once.
     pub seed: CtSeed,
+}
+
+impl CtCounts {
+    /// The part of [`CtCounts::charged`] that is in the reserve.
+    #[inline(always)]
+    pub const fn reserved(&self) -> i32 {
+        self.owners[OWNER_RESERVE as usize]
+            .wrapping_add(self.owners[OWNER_RESERVE_TCP as usize])
+            .wrapping_add(self.owners[OWNER_RESERVE_OTHER as usize])
+    }
 }
 
 /// Rows that one run of `ct_sweep` checks, with interrupts' bottom halves disabled.

@@ -115,6 +115,18 @@ impl Ip {
         unsafe { *core::ptr::from_ref(self).cast() }
     }
 
+    /// A word that is the same for all addresses of one subscriber: an IPv4 address, or a hash of
+    /// an IPv6 /64.
+    #[inline(always)]
+    pub fn subscriber(&self) -> u32 {
+        let words = self.words();
+        if self.is_v4() {
+            words[3]
+        } else {
+            words[0].wrapping_mul(0x9e37_79b1) ^ words[1]
+        }
+    }
+
     /// Whether the address is in fe80::/10.
     #[inline(always)]
     pub const fn is_link_local_v6(&self) -> bool {

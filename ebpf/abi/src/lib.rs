@@ -23,6 +23,7 @@ mod flood;
 mod ip;
 mod ipcache;
 mod kernel;
+mod lru;
 mod map;
 mod metric;
 mod name;
@@ -63,6 +64,7 @@ map::modules_with_maps! {
     flood,
     ipcache,
     kernel,
+    lru,
     metric,
     name,
     origin,

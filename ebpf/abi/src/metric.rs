@@ -136,6 +136,9 @@ pub enum Metric {
     KernelDropNotReported = 90,
     /// A packet went to the daemon, to wait for its Service to wake.
     Waiting = 91,
+    /// An affinity, a session, a socket's translation or a fragment was evicted while it was still
+    /// needed, because its map is full and its owner has the most entries.
+    LruEvicted = 92,
     /// A connection that was closed within the last minute was evicted, because the table is nearly
     /// full. Its source port may be reused too early.
     TimeWaitEvicted = 100,
@@ -155,7 +158,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 59] = [
+    pub const ALL: [Self; 60] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -210,6 +213,7 @@ impl Metric {
         Self::XdpFallback,
         Self::KernelDropNotReported,
         Self::Waiting,
+        Self::LruEvicted,
         Self::TimeWaitEvicted,
         Self::CtOutOfWindow,
         Self::SynCookieSent,
@@ -271,6 +275,7 @@ impl Metric {
             Self::FlowNotKept => "flow_not_kept",
             Self::CtEvicted => "ct_evicted",
             Self::TimeWaitEvicted => "time_wait_evicted",
+            Self::LruEvicted => "lru_evicted",
             Self::CtOutOfWindow => "ct_out_of_window",
             Self::DropSynCookie => "syn_cookie",
             Self::SynCookieSent => "syn_cookie_sent",

@@ -123,8 +123,8 @@ pub struct Origin {
     pub addr: Ip,
     /// The port; never 0.
     pub port: Be16,
-    /// Zero.
-    pub pad: u16,
+    /// When the socket last left the translation, in units of 256 ticks. It wraps around.
+    pub used: u16,
     /// The last known row of the backend.
     pub row: u32,
 }

@@ -226,6 +226,8 @@ pub struct Svc {
     /// The service in the keys of `AFFINITY`: its own id or, with [`SvcFlags::SERVICE_AFFINITY`],
     /// one that all ports of the Service share.
     pub affinity_id: u32,
+    /// A hash of the name of the Service's namespace, which owns what its clients add to maps.
+    pub namespace: u32,
 }
 
 /// A row of `MAGLEV`. Each slot is an index into the service's active backends.
@@ -301,7 +303,7 @@ impl TrieKey for SourcePrefix {
 
 layout! {
     SvcKey = 20,
-    Svc = 36,
+    Svc = 40,
     MaglevRow = 8,
     Backend = 32,
     Source = 20,

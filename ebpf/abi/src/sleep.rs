@@ -28,10 +28,13 @@ maps! {
 #[doc(alias = "limit")]
 pub const WAITING_FRAME_LEN_MAX: usize = 1_536;
 /// Packets for sleeping Services that a node takes from a namespace in about a quarter of a second.
-/// The host and each external interface have 16 times as many, split by Service. Each further 256
-/// bytes count as a packet. The rest is dropped as `wait_full`, and TCP retransmits it.
+/// The host and each external interface have as many for each Service, and 16 times as many in all.
+/// Each further 256 bytes count as a packet. The rest is dropped as `wait_full`, and TCP
+/// retransmits it.
 #[doc(alias = "limit")]
 pub const WAITING_PER_TICK_MAX: u32 = 512;
+/// The part of [`WAITING_PER_TICK_MAX`] that a sender gets however much the others send.
+pub const WAITING_PER_TICK_MIN: u32 = 4;
 
 /// The start of an element of `WAITING`. The frame follows, unless it cannot be sent again.
 #[repr(C)]

@@ -1,8 +1,8 @@
 //! Traffic accounting (ADR 344).
 
-use crate::Ip;
 use crate::map::maps;
 use crate::plain::layout;
+use crate::{Ip, is_outside};
 
 maps! {
     mod traffic;
@@ -66,18 +66,6 @@ impl TrafficKey {
         }
         key
     }
-}
-
-/// The group in [`crate::CtRow::owners`] of TCP clients outside the cluster.
-pub const OWNER_OUTSIDE_TCP: u16 = 0;
-/// The group of their other protocols. Forged addresses can establish UDP flows, which must not
-/// take the room of TCP.
-pub const OWNER_OUTSIDE_OTHER: u16 = 3;
-
-/// Whether a group in [`crate::CtRow::owners`] is one of clients outside the cluster.
-#[inline(always)]
-pub const fn is_outside(group: u16) -> bool {
-    matches!(group, OWNER_OUTSIDE_TCP | OWNER_OUTSIDE_OTHER)
 }
 
 layout! {

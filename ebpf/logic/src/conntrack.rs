@@ -10,7 +10,11 @@ use crate::flow::{Flow, TCP_RST};
 /// A UDP flow becomes a stream if it goes on for two seconds after a reply, as in netfilter.
 const STREAM_AFTER_TICKS: i32 = 8;
 /// A group of owners, and one of its members, may have this many times the rows that are left.
-const SHARES: [i64; 2] = [12, 6];
+const SHARES: [i64; 2] = [14, 7];
+/// One in this many rows belongs to the reserve, for connections whose share is used up.
+const ROWS_PER_RESERVED: u32 = 16;
+/// An owner may have one row of the reserve for this many that are left.
+const RESERVE_LEFT_PER_ROW: i64 = 64;
 
 /// The state of a connection whose first packet this is. `is_reply` is for a TCP connection that is
 /// picked up by a packet of its server.
@@ -198,12 +202,33 @@ pub fn is_tentative(state: CtState) -> bool {
 
 /// Which of a connection's two owners has used up its share, if any: a dynamic threshold
 /// (Choudhury and Hahne, 1998). One owner can use most of an empty table, and always leaves room.
+/// `charged` does not include the connections in the reserve.
 #[inline(always)]
 pub fn exhausted_owner(owned: [i32; 2], charged: i32, rows: u32) -> Option<usize> {
-    let left = i64::from(rows) - i64::from(charged);
+    let left = i64::from(rows - rows / ROWS_PER_RESERVED) - i64::from(charged);
     [1, 0]
         .into_iter()
         .find(|&owner| i64::from(owned[owner]) >= SHARES[owner] * left)
+}
+
+/// As [`exhausted_owner`], for the reserve, which has `reserved` connections. Addresses outside the
+/// cluster are cheap, so a group that `is_outside` may have only a quarter of it.
+#[inline(always)]
+pub fn exhausted_reserve_owner(
+    owned: [i32; 2],
+    is_outside: bool,
+    reserved: i32,
+    rows: u32,
+) -> Option<usize> {
+    let size = rows / ROWS_PER_RESERVED;
+    let left = i64::from(size) - i64::from(reserved);
+    if i64::from(owned[1]) * RESERVE_LEFT_PER_ROW >= left {
+        Some(1)
+    } else if is_outside && i64::from(owned[0]) >= i64::from(size / 4) {
+        Some(0)
+    } else {
+        None
+    }
 }
 
 /// The high bits of [`skep_abi::CtRow::verdict`]. With the serial number in them, a late write for

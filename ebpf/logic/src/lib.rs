@@ -33,8 +33,8 @@ use skep_abi::Tuple;
 pub use attempt::{attempt_slot, note_answer, note_attempt};
 pub use bucket::Position;
 pub use conntrack::{
-    advance, completes_handshake, exhausted_owner, first_status, is_closed, is_reopenable,
-    is_settled, is_tentative, ticks_left, verdict_stamp,
+    advance, completes_handshake, exhausted_owner, exhausted_reserve_owner, first_status,
+    is_closed, is_reopenable, is_settled, is_tentative, ticks_left, verdict_stamp,
 };
 pub use cookie::{Cookie, PackedOffer, cookie_epoch, cookie_hash};
 pub use flood::{accepts_cookies, count_excess, is_flooded, learn_mss, offered_mss};
@@ -57,11 +57,11 @@ pub use rewrite::{
 pub use sctp::crc32c_multiply;
 pub use service::{
     Action, BackendTables, Call, Caller, Client, Decision, Deferral, FrontendTables, History,
-    Liveness, Query, Recalled, Socket, Tables, Target, Trie, choose, decide, decide_call,
-    decide_first_datagram, deferral, find, follow_affinity, is_any_node, is_deterministic,
-    is_in_place, is_same, is_service_address, is_sticky, join_session, joins_session, keep,
-    less_loaded, liveness, lookup, place, recall_affinity, select, session_liveness,
-    store_affinity, usable,
+    Liveness, Query, Recalled, Socket, Tables, Target, Trie, affinity_key, choose, decide,
+    decide_call, decide_first_datagram, deferral, find, follow_affinity, is_any_node,
+    is_deterministic, is_in_place, is_same, is_service_address, is_sticky, join_session,
+    joins_session, keep, less_loaded, liveness, lookup, place, recall_affinity, select,
+    session_liveness, store_affinity, usable,
 };
 pub use synproxy::{
     Handshake, Proxied, Treatment, backend_syn, cookie_syn_ack, handshake_len, prepare_proxy,

@@ -24,6 +24,11 @@ const GROUPS_MAX: u32 = 256;
 const RESERVE_SPAN_MIN: u32 = 1_024;
 /// Lower ports are privileged. Some servers, such as NFS, accept no others.
 pub const UNPRIVILEGED: u16 = 1_024;
+/// The reserve of both classes of privileged ports. It is below the ports that Linux's RPC clients
+/// bind (`sunrpc.min_resvport`).
+const PRIVILEGED_RESERVE: (u16, u16) = (600, 663);
+/// [`GROUP_BITS`] for that reserve.
+const PRIVILEGED_GROUP_BITS: u32 = 3;
 /// Ports that sockets rarely have, because they are below node ports and ephemeral ports.
 const QUIET_PORTS: (u16, u16) = (11_000, 29_999);
 /// Linux keeps a socket in `TIME_WAIT` for a minute, and its timer may be four seconds late.
@@ -112,16 +117,16 @@ fn snat_range(config: &Config, range: PortRange, attempt: u32) -> (u16, u16) {
 }
 
 /// Whether a masqueraded connection may keep its client's port. A client that `is_busy` with many
-/// connections must leave the reserve alone.
+/// connections must leave the reserve alone. The privileged reserve is so small that all must.
 #[inline(always)]
 pub fn may_keep_port(config: &Config, port: u16, is_busy: bool) -> bool {
     let first = config.nat_port_min;
     let last = config.nat_port_max;
     // An echo with the identifier 0 has the tuple of all other ICMP messages.
-    (1..UNPRIVILEGED).contains(&port)
-        || (first <= port
-            && port <= last
-            && (!is_busy || u32::from(port - first) < divide(first, last).0))
+    if (1..UNPRIVILEGED).contains(&port) {
+        return port < PRIVILEGED_RESERVE.0 || PRIVILEGED_RESERVE.1 < port;
+    }
+    first <= port && port <= last && (!is_busy || u32::from(port - first) < divide(first, last).0)
 }
 
 /// The number of common ports in a range, and of groups in the reserve after them.
@@ -139,27 +144,42 @@ fn divide(first: u16, last: u16) -> (u32, u32) {
 /// The source port for an attempt. For a client of a Service, the first is always the same, so that
 /// a connection whose entry is gone gets it again.
 ///
-/// A privileged port stays in its class, as in netfilter's `nf_nat_l4proto_unique_tuple`. Only a
-/// Service's clients leave the class when it is full.
+/// A privileged port stays in its class, as in netfilter's `nf_nat_l4proto_unique_tuple`. When that
+/// is full, a Service's clients get unprivileged ports, and others those of the privileged reserve.
 ///
-/// The end of the range is a reserve, which keeps one source from taking all ports towards a
-/// destination. Two sources have the same port in about every sixteenth of its groups.
+/// The end of the range is a reserve too. A reserve keeps one source from taking all ports towards
+/// a destination. `namespace` is a hash of the client's namespace, or 0 if that is unknown.
 #[inline(always)]
 pub fn snat_port(
     config: &Config,
     client: &Tuple,
+    namespace: u32,
     kind: CtKind,
     range: PortRange,
     attempt: u32,
     random: u32,
 ) -> Be16 {
-    const FACTOR: u32 = 0x9e37_79b1;
     let is_for_service = kind == CtKind::SERVICE;
+    let is_common = attempt % TRIES_PER_ROUND < TRIES_COMMON;
+    let reserved = |groups: u32, bits: u32| {
+        if kind == CtKind::REMAPPED {
+            // The flow keeps its own address, so it needs no share.
+            scale(random, groups << bits)
+        } else {
+            own_port_in_group(client, namespace, scale(random, groups), bits)
+        }
+    };
+
     // The identifier of an echo has no class.
     let has_class = client.dst_port.get() != 0 && (!is_for_service || attempt < TRIES_COMMON);
     let (first, last) = match client.src_port.get() {
+        ..UNPRIVILEGED if has_class && !is_common => {
+            let len = u32::from(PRIVILEGED_RESERVE.1 - PRIVILEGED_RESERVE.0) + 1;
+            let offset = reserved(len >> PRIVILEGED_GROUP_BITS, PRIVILEGED_GROUP_BITS);
+            return Be16::new(PRIVILEGED_RESERVE.0.wrapping_add(offset as u16));
+        }
         ..512 if has_class => (1, 511),
-        ..UNPRIVILEGED if has_class => (600, UNPRIVILEGED - 1),
+        ..UNPRIVILEGED if has_class => (PRIVILEGED_RESERVE.1 + 1, UNPRIVILEGED - 1),
         _ => snat_range(config, range, attempt),
     };
     let (common, groups) = divide(first, last);
@@ -173,20 +193,27 @@ pub fn snat_port(
         // Linux connects from even ports. The range is larger, so a client's ports do not collide.
         let own = u32::from(client.src_port.get().rotate_right(1));
         ((flow_hash(&to, &client.src, Be16::new(0)) >> 16) + own) % common.max(1)
-    } else if attempt % TRIES_PER_ROUND < TRIES_COMMON || groups == 0 {
+    } else if is_common || groups == 0 {
         scale(random, common)
-    } else if kind == CtKind::REMAPPED {
-        // The flow keeps its own address, so it needs no share.
-        common + scale(random, groups << GROUP_BITS)
     } else {
-        let group = scale(random, groups);
-        let [a, b, c, d] = client.src.words();
-        let mixed = (a ^ b ^ c ^ d ^ group.wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
-        common
-            + (group << GROUP_BITS)
-            + ((mixed ^ mixed >> 16).wrapping_mul(FACTOR) >> (32 - GROUP_BITS))
+        common + reserved(groups, GROUP_BITS)
     };
     Be16::new(first.wrapping_add(offset as u16))
+}
+
+/// The offset in a reserve of the one port that a client may use in a group of `1 << bits`. Every
+/// second group is shared out by namespace, so that many pods of one tenant do not take them all.
+#[inline(always)]
+fn own_port_in_group(client: &Tuple, namespace: u32, group: u32, bits: u32) -> u32 {
+    const FACTOR: u32 = 0x9e37_79b1;
+    let [a, b, c, d] = client.src.words();
+    let owner = if namespace != 0 && group & 1 == 0 {
+        namespace
+    } else {
+        a ^ b ^ c ^ d
+    };
+    let mixed = (owner ^ group.wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
+    (group << bits) + ((mixed ^ mixed >> 16).wrapping_mul(FACTOR) >> (32 - bits))
 }
 
 #[cfg(test)]
@@ -215,7 +242,7 @@ mod tests {
         } else {
             CtKind::MASQUERADE
         };
-        let port = snat_port(&config, &client, kind, PortRange::Whole, attempt, random).get();
+        let port = snat_port(&config, &client, 0, kind, PortRange::Whole, attempt, random).get();
         assert!((11_000..=29_999).contains(&port));
         port
     }
@@ -243,7 +270,15 @@ mod tests {
             ..Tuple::default()
         };
         let is_quiet = |range, attempt| {
-            let port = snat_port(&config, &client, CtKind::SERVICE, range, attempt, u32::MAX);
+            let port = snat_port(
+                &config,
+                &client,
+                0,
+                CtKind::SERVICE,
+                range,
+                attempt,
+                u32::MAX,
+            );
             is_quiet_port(port.get())
         };
 
@@ -291,11 +326,39 @@ mod tests {
             nat_port_max: u16::MAX,
             ..Config::default()
         };
-        assert!((0..=u16::MAX).all(|port| may_keep_port(&config, port, false) == (port != 0)));
+        let is_free = |port| !matches!(port, 0 | 600..=663);
+        assert!((0..=u16::MAX).all(|port| may_keep_port(&config, port, false) == is_free(port)));
         assert_eq!(
-            (1..=u16::MAX).find(|port| !may_keep_port(&config, *port, true)),
+            (UNPRIVILEGED..=u16::MAX).find(|port| !may_keep_port(&config, *port, true)),
             Some(61_440)
         );
+    }
+
+    #[test]
+    fn many_pods_of_a_namespace_leave_privileged_ports_to_another() {
+        let reserved = |host, namespace| {
+            let client = Tuple {
+                src: Ip4([10, 42, 0, host]).into(),
+                src_port: Be16::new(700),
+                dst_port: Be16::new(2_049),
+                ..Tuple::default()
+            };
+            (0..8).map(move |group| {
+                let port = snat_port(
+                    &Config::default(),
+                    &client,
+                    namespace,
+                    CtKind::MASQUERADE,
+                    PortRange::Whole,
+                    TRIES_COMMON,
+                    group << 29,
+                );
+                port.get()
+            })
+        };
+        let taken: BTreeSet<u16> = (1..=200).flat_map(|host| reserved(host, 1)).collect();
+        assert!(taken.iter().all(|port| (600..=663).contains(port)));
+        assert!(reserved(201, 2).any(|port| !taken.contains(&port)));
     }
 
     #[test]

@@ -23,8 +23,8 @@ mod tests;
 use skep_abi::{Be16, Ip, Svc, SvcKey, Tuple};
 
 pub use self::backend::{
-    BackendTables, Recalled, choose, follow_affinity, is_deterministic, is_in_place, is_same,
-    is_sticky, keep, less_loaded, place, recall_affinity, select, store_affinity, usable,
+    BackendTables, Recalled, affinity_key, choose, follow_affinity, is_deterministic, is_in_place,
+    is_same, is_sticky, keep, less_loaded, place, recall_affinity, select, store_affinity, usable,
 };
 pub use self::frontend::{FrontendTables, Trie, find, is_any_node, is_service_address, lookup};
 pub use self::session::{
@@ -118,6 +118,8 @@ pub struct Query {
     pub client: Client,
     /// Input: whether the client's address may be forged by a flood, so that it gets no affinity.
     pub is_in_flood: bool,
+    /// Result: whether [`choose`] has found an affinity of the client, however old.
+    pub is_recalled: bool,
 }
 
 impl Query {

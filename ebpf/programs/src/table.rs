@@ -1,6 +1,7 @@
 //! The tables that programs consult.
 
 pub mod address;
+pub mod affinity;
 pub mod backend;
 pub mod burst;
 pub mod claim;
@@ -11,6 +12,7 @@ pub mod forwarded;
 pub mod handover;
 pub mod hop;
 pub mod inherited;
+pub mod lru;
 pub mod policy;
 pub mod service;
 pub mod session;

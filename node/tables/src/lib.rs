@@ -58,5 +58,5 @@ pub use remote::{RemoteDump, RemotePlan, plan_remotes, prefix_key};
 pub use restore::Dump;
 pub use service_map::{Order, fallback_keys, service_of_entry};
 pub use show::{MapEntry, Show, client};
-pub use tables::{Limits, Room, Tables, keys as frontend_keys};
+pub use tables::{Limits, Room, Tables, keys as frontend_keys, namespace_hash};
 pub use verify::{verify_node_addresses, verify_services};

@@ -7,6 +7,7 @@ mod room;
 mod slots;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use skep_abi::{
@@ -482,6 +483,7 @@ impl Allocated<'_> {
     /// The service's entries in `SVC`.
     fn frontends(&self, affinity_id: u32) -> BTreeMap<SvcKey, Svc> {
         let active = self.rows.iter().filter(|row| row.flags.is_active()).count() as u32;
+        let namespace = namespace_hash(&self.spec.name.service.namespace);
         let frontend = |flags, slots| Svc {
             service: self.id,
             flags,
@@ -493,6 +495,7 @@ impl Allocated<'_> {
             maglev: if slots == 0 { 0 } else { self.maglev.base },
             slots,
             affinity_id,
+            namespace,
         };
 
         keys(self.spec)
@@ -500,6 +503,11 @@ impl Allocated<'_> {
             .map(|((key, flags), slots)| (key, frontend(flags, slots)))
             .collect()
     }
+}
+
+/// What programs know a Kubernetes namespace by, as the owner of a share. It is never 0.
+pub fn namespace_hash(name: &str) -> u32 {
+    (BuildHasherDefault::<DefaultHasher>::new().hash_one(name) as u32).max(1)
 }
 
 /// Allocates a range, or adds its length to `shortage`. The caller goes on after a failure, so that

@@ -138,9 +138,29 @@ fn a_timeout_survives_the_wrap_of_the_clock() {
 fn one_pod_has_200_000_connections_and_its_namespace_leaves_room_for_others() {
     let rows = CONNTRACK::SPEC.entries;
     assert_eq!(exhausted_owner([200_000; 2], 200_000, rows), None);
-    assert_eq!(exhausted_owner([211_000; 2], 211_000, rows), Some(1));
-    assert_eq!(exhausted_owner([227_000, 1], 227_000, rows), Some(0));
-    assert_eq!(exhausted_owner([15_000; 2], 242_000, rows), None);
+    assert_eq!(exhausted_owner([202_000; 2], 202_000, rows), Some(1));
+    assert_eq!(exhausted_owner([215_100, 1], 215_100, rows), Some(0));
+    assert_eq!(exhausted_owner([12_000; 2], 227_100, rows), None);
+}
+
+#[test]
+fn a_hundred_owners_and_the_outside_leave_room_in_the_reserve() {
+    let rows = CONNTRACK::SPEC.entries;
+    let fill = |owners, is_outside, mut reserved| {
+        let mut group = 0;
+        for _ in 0..owners {
+            let mut own = 0;
+            while exhausted_reserve_owner([group, own], is_outside, reserved, rows).is_none() {
+                own += 1;
+                group += 1;
+                reserved += 1;
+            }
+        }
+        reserved
+    };
+    assert_eq!(fill(1, false, 0), 237);
+    assert_eq!(fill(10_000, true, 0), 3_840);
+    assert!(fill(100, false, 2 * 3_840) < 14_000);
 }
 
 proptest! {

@@ -12,7 +12,9 @@ use skep_abi::{
 };
 
 use self::affinity::has_affinity;
-pub use self::affinity::{Recalled, follow_affinity, is_sticky, recall_affinity, store_affinity};
+pub use self::affinity::{
+    Recalled, affinity_key, follow_affinity, is_sticky, recall_affinity, store_affinity,
+};
 use super::{Decision, FrontendTables, History, Liveness, Query};
 use crate::copy;
 use crate::maglev::{flow_hash, hashed_port, is_hashed, node_salt, scale};
@@ -92,6 +94,7 @@ pub trait BackendTables: FrontendTables {
 #[inline(always)]
 pub fn choose<T: BackendTables>(tables: &T, flow: &Tuple, query: &mut Query) -> Decision {
     let mut is_kept = false;
+    query.is_recalled = false;
     if query.history != History::New {
         propose_previous(flow, query);
         is_kept = tables.keep(query, keeping(flow, query));

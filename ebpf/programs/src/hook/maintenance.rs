@@ -64,7 +64,11 @@ fn ct_import(ctx: TcContext) -> i32 {
             cx.conn.entry.ifindex = 0;
         }
         cx.is_from_host = is_node(&cx.flow.tuple.src);
-        track::choose_owners(cx, from, cx.flow.tuple.dst_port.to_ne());
+        find_endpoint(&cx.flow.tuple.dst, &mut cx.dst);
+        // A row does not have its Service's namespace, so the Service stands for it.
+        cx.query.frontend.namespace = cx.conn.entry.service;
+        let port = cx.flow.tuple.dst_port.to_ne();
+        track::choose_owners(cx, from, port, cx.query.frontend.namespace);
         encode(track::add_as_is(cx)).cast_signed()
     };
     // SAFETY: the daemon runs one import at a time.

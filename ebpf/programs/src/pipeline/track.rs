@@ -1,10 +1,11 @@
 //! Stage 3: finds and updates the packet's connection. Later stages add connections through it.
 
+mod owner;
 mod port;
 
 use skep_abi::{
-    CT_COUNTERS, CtEntryFlags, CtExtra, CtKind, CtVerdict, CtWindows, Metric, PROTO_TCP, PROTO_UDP,
-    RemoteFlags, ZONE_FOREIGN,
+    CtEntryFlags, CtExtra, CtKind, CtVerdict, CtWindows, Metric, PROTO_TCP, PROTO_UDP, RemoteFlags,
+    ZONE_FOREIGN,
 };
 use skep_global::global;
 use skep_logic::{
@@ -18,24 +19,17 @@ use crate::maps::count;
 use crate::observe::traffic::choose_metering;
 use crate::step::{Step, drop_if};
 use crate::table::address::remote_flags;
-use crate::table::backend::{answered, attempted, seed};
+use crate::table::backend::{answered, attempted};
 use crate::table::conntrack::{
     Added, abandon, claim, commit, find_connection, find_connection_inline, may_be_tracked,
     note_segment, now, reserve, update_connection,
 };
 use crate::table::datagram::trace_datagram;
 use crate::table::handover::take_over;
-use crate::table::policy::{has_identity, peer};
+use crate::table::policy::has_identity;
 
+pub use self::owner::choose_owners;
 pub use self::port::is_used_by_host;
-
-// Groups of owners. Namespaces follow, by their hash, and then the members of all groups.
-const OUTSIDE_TCP: u32 = skep_abi::OWNER_OUTSIDE_TCP as u32;
-const HOST: u32 = 1;
-const OTHER_NODES: u32 = 2;
-const OUTSIDE_OTHER: u32 = skep_abi::OWNER_OUTSIDE_OTHER as u32;
-const FIRST_NAMESPACE: u32 = 4;
-const GROUPS: u32 = CT_COUNTERS as u32 / 2;
 
 /// The end of a packet that opened its connection.
 #[repr(u32)]
@@ -177,12 +171,12 @@ pub fn prepare(cx: &mut Context, kind: CtKind, opener: Opener) {
         remote_flags(&cx.ip.src)
     };
     // A frontend has one share, however many ports lead to it.
-    let port = if kind == CtKind::SERVICE {
-        cx.query.key.port
+    if kind == CtKind::SERVICE {
+        let port = cx.query.key.port.to_ne();
+        choose_owners(cx, from, port, cx.query.frontend.namespace);
     } else {
-        cx.flow.tuple.dst_port
-    };
-    choose_owners(cx, from, port.to_ne());
+        choose_owners(cx, from, cx.flow.tuple.dst_port.to_ne(), 0);
+    }
 
     let entry = &mut cx.conn.entry;
     entry.to.set(&cx.new.original);
@@ -195,37 +189,6 @@ pub fn prepare(cx: &mut Context, kind: CtKind, opener: Opener) {
     } else {
         cx.return_ifindex
     };
-}
-
-/// Charges a pod and its namespace for their connections. Other senders are too many, so each of
-/// their destinations has a share. `from` has the flags of the sender's prefix.
-#[global]
-pub fn choose_owners(cx: &mut Context, from: RemoteFlags, dst_port: u32) {
-    let tuple = &cx.flow.tuple;
-    let seed = seed();
-    let hash = |word: u32, len: u32| {
-        ((u64::from(word ^ seed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u32 * len) >> 16
-    };
-    let namespace = |id| FIRST_NAMESPACE + hash(id, GROUPS - FIRST_NAMESPACE);
-
-    let target = tuple.dst.words()[3] ^ dst_port;
-    let (group, member) = if cx.is_from_pod() {
-        (namespace(cx.src.namespace), cx.src.ifindex)
-    } else if from.contains(RemoteFlags::PODS) {
-        let pod = peer(&tuple.src, u64::MAX);
-        (namespace(pod.namespace), tuple.src.words()[3])
-    } else if cx.is_from_host {
-        (HOST, target)
-    } else if !from.is_empty() {
-        (OTHER_NODES, target)
-    } else if tuple.proto == PROTO_TCP {
-        (OUTSIDE_TCP, target)
-    } else {
-        (OUTSIDE_OTHER, target)
-    };
-
-    let member = GROUPS + hash(member.wrapping_add(group << 8), GROUPS);
-    cx.new.owners = [group as u16, member as u16];
 }
 
 /// Adds the prepared connection, with a source port that nothing else uses. If another CPU has
@@ -245,7 +208,9 @@ pub fn add_as_is(cx: &mut Context) -> Step {
 
 #[inline(always)]
 fn add_with(cx: &mut Context, reserve_port: impl FnOnce(&mut Context) -> Added) -> Step {
-    if !claim(&cx.new, &mut cx.conn, &mut cx.cursor, cx.generation) {
+    let claim_row = |cx: &mut Context| claim(&cx.new, &mut cx.conn, &mut cx.cursor, cx.generation);
+    let has_row = claim_row(cx) || (owner::move_to_reserve(cx) && claim_row(cx));
+    if !has_row {
         cx.conn.clear();
         return Err(Metric::DropTableFull.into());
     }

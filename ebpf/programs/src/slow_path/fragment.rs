@@ -8,9 +8,9 @@
 use aya_ebpf::bindings::{BPF_F_INGRESS, BPF_NOEXIST};
 use aya_ebpf::btf_maps::LruHashMap;
 use aya_ebpf::macros::btf_map;
-use skep_abi::{FragmentKey, FragmentPorts, Metric};
+use skep_abi::{FRAGMENTS_QUEUED_MAX, FragmentKey, FragmentPorts, LruMap, Metric};
 use skep_global::global;
-use skep_logic::{ETH_LEN, IpHeader, Malformed, Packet as _, Part, Transport};
+use skep_logic::{ETH_LEN, IpHeader, Malformed, Packet as _, Part, Transport, copy};
 
 use crate::context::Context;
 use crate::kernel::coarse_ns;
@@ -19,9 +19,15 @@ use crate::kernel::skb::{Skb, bounded, mark};
 use crate::maps::{FRAGMENTS, SealedMap as _};
 use crate::scratch::{FRAGMENT_LEN_MAX, QueuedFragment, scratch};
 use crate::step::{Step, Stop, drop_if};
+use crate::table::address::remote_flags;
+use crate::table::backend::seed;
+use crate::table::lru::{Owned, new_claim, rank, take_slot};
 
-/// Fragments that a node holds. A further one evicts the oldest.
-const QUEUED_MAX: usize = 256;
+const QUEUED_MAX: usize = FRAGMENTS_QUEUED_MAX as usize;
+/// How long the entries of a datagram are kept from other owners, in seconds.
+const IN_FLIGHT_S: u32 = 2;
+/// Sources outside the cluster may be forged, so they are hashed to `1 << OUTSIDE_BITS` owners.
+const OUTSIDE_BITS: u32 = 5;
 /// Fragments that are queued of one datagram. At IPv6's minimum MTU, the largest one has 54.
 const QUEUED_PER_DATAGRAM_MAX: u32 = 64;
 /// How long a fragment is queued, as by the kernel's `ipfrag_time`.
@@ -41,6 +47,51 @@ pub struct FragmentQueueKey {
 #[btf_map]
 static FRAGMENT_QUEUE: LruHashMap<FragmentQueueKey, QueuedFragment, QUEUED_MAX> = LruHashMap::new();
 
+struct Ports;
+
+impl Owned for Ports {
+    const MAP: LruMap = LruMap::Fragments;
+    const IS_TRANSIENT: bool = true;
+    type Key = FragmentKey;
+
+    #[inline(always)]
+    fn last_use(_key: &FragmentKey, added: u32) -> Option<u32> {
+        Some(added)
+    }
+
+    #[inline(always)]
+    fn remove(key: &FragmentKey) {
+        let _ = FRAGMENTS.remove(key);
+    }
+
+    #[inline(always)]
+    fn rank(row: u32) -> u64 {
+        rank_ports(row)
+    }
+}
+
+struct Queue;
+
+impl Owned for Queue {
+    const MAP: LruMap = LruMap::FragmentQueue;
+    type Key = FragmentQueueKey;
+
+    #[inline(always)]
+    fn last_use(key: &FragmentQueueKey, added: u32) -> Option<u32> {
+        FRAGMENT_QUEUE.get_ptr(key).map(|_| added)
+    }
+
+    #[inline(always)]
+    fn remove(key: &FragmentQueueKey) {
+        let _ = FRAGMENT_QUEUE.remove(key);
+    }
+
+    #[inline(always)]
+    fn rank(row: u32) -> u64 {
+        rank_queued(row)
+    }
+}
+
 /// Whether the packet is a clone that releases a fragment.
 #[inline(always)]
 pub fn is_release(skb: Skb) -> bool {
@@ -48,8 +99,59 @@ pub fn is_release(skb: Skb) -> bool {
 }
 
 /// Stores the ports of a first fragment, or gives them to a later one.
-#[global]
+#[inline(always)]
 pub fn share_ports(cx: &mut Context) {
+    // A first fragment passes several hooks, and needs only one slot.
+    if cx.ip.part == Part::First && !has_ports(cx) {
+        admit_ports(cx);
+    }
+    copy_ports(cx);
+}
+
+#[global]
+fn has_ports(cx: &Context) -> bool {
+    FRAGMENTS.get_ptr(datagram(&cx.ip)).is_some()
+}
+
+#[global]
+fn admit_ports(cx: &Context) {
+    let claim = new_claim(LruMap::Fragments, fragment_owner(cx), IN_FLIGHT_S);
+    take_slot::<Ports>(claim, |key| set_datagram(key, &cx.ip));
+}
+
+#[global]
+fn rank_ports(row: u32) -> u64 {
+    rank::<Ports>(row)
+}
+
+#[global]
+fn admit_queued(cx: &Context, number: u32) {
+    let claim = new_claim(LruMap::FragmentQueue, fragment_owner(cx), IN_FLIGHT_S);
+    take_slot::<Queue>(claim, |key| {
+        set_datagram(&mut key.datagram, &cx.ip);
+        key.number = number;
+    });
+}
+
+#[global]
+fn rank_queued(row: u32) -> u64 {
+    rank::<Queue>(row)
+}
+
+/// The namespace of a local pod, or else the source.
+#[global]
+fn fragment_owner(cx: &Context) -> u32 {
+    if cx.is_from_pod() {
+        cx.src.namespace
+    } else if remote_flags(&cx.ip.src).is_empty() {
+        (cx.ip.src.subscriber() ^ seed()).wrapping_mul(0x9e37_79b1) >> (u32::BITS - OUTSIDE_BITS)
+    } else {
+        cx.ip.src.words()[3]
+    }
+}
+
+#[global]
+fn copy_ports(cx: &mut Context) {
     let flow = &mut cx.flow;
     let mut ports = FragmentPorts::default();
     let tuple = &mut flow.tuple;
@@ -86,8 +188,9 @@ pub fn hold_fragment(skb: Skb, cx: &mut Context) -> Step {
         key.number = *number;
         FRAGMENT_QUEUE.get_ptr(&key).is_none()
     });
+    admit_queued(cx, free.ok_or(Metric::DropFragment)?);
     // SAFETY: the row belongs to this CPU, and no other program runs on it meanwhile.
-    let copy = unsafe { &mut (*free.and(scratch()).ok_or(Metric::DropFragment)?).fragment };
+    let copy = unsafe { &mut (*scratch().ok_or(Metric::DropFragment)?).fragment };
     copy.arrived_ns = coarse_ns();
     copy.len = skb.len().wrapping_sub(ETH_LEN as u32);
     let is_queued = bounded::<FRAGMENT_LEN_MAX>(copy.len)
@@ -155,4 +258,12 @@ const fn datagram(ip: &IpHeader) -> FragmentKey {
         dst: ip.dst,
         id: ip.id,
     }
+}
+
+/// As [`datagram`], without a copy on the stack.
+#[inline(always)]
+fn set_datagram(key: &mut FragmentKey, ip: &IpHeader) {
+    copy(&mut key.src, &ip.src);
+    copy(&mut key.dst, &ip.dst);
+    key.id = ip.id;
 }

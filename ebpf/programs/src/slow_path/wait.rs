@@ -1,10 +1,12 @@
 //! Hands the packets for a sleeping Service to the daemon, which sends them again later (ADR 353).
 
+use aya_ebpf::bindings::BPF_RB_AVAIL_DATA;
 use aya_ebpf::btf_maps::Array;
+use aya_ebpf::helpers::bpf_ringbuf_query;
 use aya_ebpf::macros::btf_map;
 use skep_abi::{
-    Metric, PROTO_SCTP, TUNNEL_MAC, TcProgram, WAITING_FRAME_LEN_MAX, WAITING_PER_TICK_MAX,
-    WaitingHeader,
+    Map as _, Metric, PROTO_SCTP, TUNNEL_MAC, TcProgram, WAITING_FRAME_LEN_MAX,
+    WAITING_PER_TICK_MAX, WAITING_PER_TICK_MIN, WaitingHeader,
 };
 use skep_global::global;
 use skep_logic::{Malformed, Packet as _, Part};
@@ -18,9 +20,15 @@ use crate::scratch::scratch;
 use crate::step::{Step, Stop, drop_if};
 use crate::table::backend::seed;
 
-const RATE_BITS: u32 = 12;
+const RATE_BITS: u32 = 14;
+/// Packets in a tick from the host or an external interface, for all Services.
+const INTERFACE_PER_TICK_MAX: u32 = 16 * WAITING_PER_TICK_MAX;
+/// The same for the Services of one namespace, while they get only [`WAITING_PER_TICK_MIN`].
+const NAMESPACE_PER_TICK_MIN: u32 = 16 * WAITING_PER_TICK_MIN;
+/// Bytes in `WAITING` from which on each sender gets only [`WAITING_PER_TICK_MIN`].
+const BACKLOG_MAX: u32 = skep_abi::WAITING::SPEC.entries / 4 * 3;
 
-/// A tick and its packets, by the hash of their sender.
+/// A tick and the packets that were admitted in it, by the hash of their owner.
 #[btf_map]
 static WAITING_RATES: Array<[u32; 2], { 1 << RATE_BITS }> = Array::new();
 
@@ -64,27 +72,57 @@ fn copy_waiting(skb: Skb, cx: &Context, program: TcProgram) -> Step {
     )
 }
 
-/// Keeps one sender from filling `WAITING`.
+/// Keeps senders from filling `WAITING` for each other (ADR 407).
 #[global]
 fn is_within_rate(cx: &Context, ifindex: u32, len: u32) -> bool {
-    // Other senders are too many, so each interface has 16 shares, by Service.
+    // Other senders than pods are too many, so each interface has a share for each Service.
+    let frontend = &cx.query.frontend;
+    let interface = u64::from(ifindex) << 32;
     let sender = if cx.is_from_pod() {
-        cx.src.namespace
+        cx.src.namespace.into()
     } else {
-        ifindex << 4 | cx.query.frontend.service & 15
+        interface | u64::from(frontend.service)
     };
-    let hash = (sender ^ seed()).wrapping_mul(0x9e37_79b9) >> (32 - RATE_BITS);
-    // SAFETY: the pointer is valid for the row. If two CPUs write it, one packet is not counted.
-    let Some([tick, sent]) = WAITING_RATES
-        .get_ptr_mut(hash)
-        .map(|row| unsafe { &mut *row })
-    else {
+    let (Some(own), Some(of_namespace), Some(total)) = (
+        admitted(sender, cx.now),
+        admitted(interface | u64::from(frontend.namespace), cx.now),
+        admitted(interface, cx.now),
+    ) else {
         return false;
     };
-    let before = if *tick == cx.now { *sent } else { 0 };
-    *tick = cx.now;
-    *sent = before.saturating_add(1 + len / 256);
-    before < WAITING_PER_TICK_MAX
+
+    // SAFETY: the helper takes the address of a ring buffer.
+    let backlog = unsafe {
+        let ring = (&raw const WAITING).cast_mut().cast();
+        bpf_ringbuf_query(ring, BPF_RB_AVAIL_DATA.into())
+    };
+    let is_admitted = if *total < INTERFACE_PER_TICK_MAX && backlog < BACKLOG_MAX.into() {
+        *own < WAITING_PER_TICK_MAX
+    } else {
+        *own < WAITING_PER_TICK_MIN && *of_namespace < NAMESPACE_PER_TICK_MIN
+    };
+    if !is_admitted {
+        return false;
+    }
+
+    let packets = 1 + len / 256;
+    *own = own.saturating_add(packets);
+    *of_namespace = of_namespace.saturating_add(packets);
+    *total = total.saturating_add(packets);
+    true
+}
+
+/// The packets of an owner in this tick.
+#[inline(always)]
+fn admitted<'a>(key: u64, now: u32) -> Option<&'a mut u32> {
+    let hash = (key ^ u64::from(seed())).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - RATE_BITS);
+    // SAFETY: the pointer is valid for the row. If two CPUs write it, one packet is not counted.
+    let [tick, packets] = unsafe { &mut *WAITING_RATES.get_ptr_mut(hash as u32)? };
+    if *tick != now {
+        *tick = now;
+        *packets = 0;
+    }
+    Some(packets)
 }
 
 /// Sends a packet from the wait address to the host stack, through the interface of `host_wait`.

@@ -8,12 +8,13 @@ mod index;
 use skep_abi::{
     BackendKey, CT_COUNTERS, CT_TICK_BITS, CtEntry, CtEntryFlags, CtKind, CtRow, CtState, CtStatus,
     CtStatusFlags, CtVerdict, CtWindows, Ip, Metric, PROTO_TCP, SegmentFlags, Tuple, ZONE_NODE,
-    ZONE_RETIRED,
+    ZONE_RETIRED, is_outside, is_reserve,
 };
 use skep_global::global;
 use skep_logic::{
     Flow, ReuseCost, TCP_SYN, advance, believe, completes_handshake, copy, exhausted_owner,
-    is_closed, is_settled, is_tentative, ticks_left, track_segment, track_usual, verdict_stamp,
+    exhausted_reserve_owner, is_closed, is_settled, is_tentative, ticks_left, track_segment,
+    track_usual, verdict_stamp,
 };
 
 use self::index::{add_tuple, remove_tuple};
@@ -424,10 +425,10 @@ fn probe_row(
     }
 }
 
-/// Whether the owners of a new connection have not used up their shares.
+/// Whether the owners of a new connection have not used up their shares outside the reserve.
 #[inline(always)]
 pub fn has_room(new: &CtRow) -> bool {
-    exhausted_share(new) == Share::None
+    !is_reserve(new.owners[0]) && exhausted_share(new) == Share::None
 }
 
 /// The share that the owners of a new connection have used up.
@@ -439,7 +440,14 @@ fn exhausted_share(new: &CtRow) -> Share {
     let owned = new
         .owners
         .map(|owner| counts.owners[usize::from(owner) % CT_COUNTERS]);
-    match exhausted_owner(owned, counts.charged, config.ct_rows) {
+    let group = new.owners[0];
+    let reserved = counts.reserved();
+    let exhausted = if is_reserve(group) {
+        exhausted_reserve_owner(owned, is_outside(group), reserved, config.ct_rows)
+    } else {
+        exhausted_owner(owned, counts.charged.wrapping_sub(reserved), config.ct_rows)
+    };
+    match exhausted {
         None => Share::None,
         Some(0) => Share::Group,
         Some(_) => Share::Member,

@@ -19,6 +19,7 @@ use crate::maps::{
     AFFINITY, BACKENDS, CONNECTIONS, LOCAL_SERVERS, MAGLEV, SVC, SealedMap as _, TrieMap, config,
 };
 use crate::table::address::{is_host_local, is_node, remote_flags};
+use crate::table::affinity::admit_client;
 use crate::table::backend::{next_round_robin, note_use};
 use crate::table::session::read_session;
 
@@ -153,6 +154,7 @@ impl BackendTables for Services {
 
     #[inline(always)]
     fn store_affinity(&self, flow: &Tuple, query: &Query, now_ns: u64) {
+        admit_client(flow, query);
         write_affinity(flow, query, now_ns);
     }
 

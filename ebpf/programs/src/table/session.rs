@@ -1,13 +1,44 @@
 //! The open connections of each client to each backend (ADR 376).
 
 use aya_ebpf::bindings::BPF_NOEXIST;
-use skep_abi::{CtEntry, CtRef, Ip, Session, SessionKey, Tuple};
+use skep_abi::{CtEntry, CtRef, Ip, LruMap, Session, SessionKey, Tuple};
 use skep_global::global;
-use skep_logic::{Liveness, join_session, liveness, session_liveness};
+use skep_logic::{Liveness, copy, join_session, liveness, session_liveness};
 
 use crate::kernel::atomic_add;
 use crate::maps::{CONNTRACK, SESSIONS, config};
 use crate::table::conntrack::now;
+use crate::table::lru::{Owned, new_claim, rank, take_slot};
+
+struct Sessions;
+
+impl Owned for Sessions {
+    const MAP: LruMap = LruMap::Sessions;
+    type Key = SessionKey;
+
+    #[inline(always)]
+    fn last_use(key: &SessionKey, added: u32) -> Option<u32> {
+        match read_session(&key.client, &key.backend) {
+            Liveness::Ended => None,
+            // A session that no backend has accepted is evicted before the others.
+            Liveness::Opening => Some(added),
+            Liveness::Recent | Liveness::Open => Some(now()),
+        }
+    }
+
+    #[inline(always)]
+    fn remove(key: &SessionKey) {
+        let _ = SESSIONS.remove(key);
+    }
+
+    #[inline(always)]
+    fn rank(row: u32) -> u64 {
+        rank_session(row)
+    }
+}
+
+/// How long a session waits for its first connection to be accepted, in seconds.
+const OPENING_S: u32 = 10;
 
 /// The liveness of a client's session with a backend.
 #[global]
@@ -38,10 +69,11 @@ pub fn find_call(client: &Ip, backend: &Ip, index: u32, call: &mut Tuple) -> boo
     row.map(|row| call.set(&row.original)).is_some()
 }
 
-/// Adds a tracked connection to its session. `original` is the tuple of the client's packets.
-#[global]
-pub fn add_to_session(original: &Tuple, entry: &CtEntry) {
-    ensure_session(&original.src, &entry.to.dst);
+/// Adds a tracked connection to its session. `original` is the tuple of the client's packets, and
+/// `namespace` that of the Service.
+#[inline(always)]
+pub fn add_to_session(original: &Tuple, entry: &CtEntry, namespace: u32) {
+    ensure_session(&original.src, &entry.to.dst, namespace);
     join(original, entry);
 }
 
@@ -49,7 +81,8 @@ pub fn add_to_session(original: &Tuple, entry: &CtEntry) {
 #[inline(always)]
 pub fn count_socket(client: &Ip, backend: &Ip, change: i32) {
     if change > 0 {
-        ensure_session(client, backend);
+        // The words are the cookie of the socket's network namespace.
+        ensure_session(client, backend, client.words()[2] ^ client.words()[3]);
     }
     // The session that counted the socket may have been evicted.
     if let Some(session) = find(client, backend).filter(|it| change > 0 || it.sockets > 0) {
@@ -58,13 +91,37 @@ pub fn count_socket(client: &Ip, backend: &Ip, change: i32) {
     }
 }
 
-#[global]
-fn ensure_session(client: &Ip, backend: &Ip) {
-    let key = key(client, backend);
-    // In a full table, even an insertion that fails would evict other sessions.
-    if SESSIONS.get_ptr(key).is_none() {
-        let _ = SESSIONS.insert(key, Session::default(), BPF_NOEXIST.into());
+/// Adds a session unless it exists, and charges it to an owner.
+#[inline(always)]
+fn ensure_session(client: &Ip, backend: &Ip, owner: u32) {
+    if !has_session(client, backend) {
+        admit_session(client, backend, owner);
+        insert_session(client, backend);
     }
+}
+
+#[global]
+fn has_session(client: &Ip, backend: &Ip) -> bool {
+    find(client, backend).is_some()
+}
+
+#[global]
+fn admit_session(client: &Ip, backend: &Ip, owner: u32) {
+    let claim = new_claim(LruMap::Sessions, owner, OPENING_S);
+    take_slot::<Sessions>(claim, |key| {
+        copy(&mut key.client, client);
+        copy(&mut key.backend, backend);
+    });
+}
+
+#[global]
+fn rank_session(row: u32) -> u64 {
+    rank::<Sessions>(row)
+}
+
+#[global]
+fn insert_session(client: &Ip, backend: &Ip) {
+    let _ = SESSIONS.insert(key(client, backend), Session::default(), BPF_NOEXIST.into());
 }
 
 #[global]

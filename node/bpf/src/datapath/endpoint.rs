@@ -1,7 +1,6 @@
 //! Endpoints: the local pods.
 
 use std::collections::{BTreeSet, HashSet};
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use skep_abi::{
     POD_NETNS, POD_VETHS, PodNetns,
 };
 use skep_netmodel::ServiceTranslation;
+use skep_tables::namespace_hash;
 
 use crate::datapath::Datapath;
 use crate::error::{Context as _, Error};
@@ -182,8 +182,7 @@ fn upsert(
 
     let netns = netlink::peer_netns(spec.ifindex)
         .context(|| format!("inspect interface {}", spec.ifindex))?;
-    let namespace =
-        BuildHasherDefault::<DefaultHasher>::new().hash_one(spec.pod.split('/').next()) as u32;
+    let namespace = namespace_hash(spec.pod.split('/').next().unwrap_or_default());
     let host_mac = spec.host_mac;
     let pod_mac = spec.pod_mac;
     let endpoint = Endpoint {

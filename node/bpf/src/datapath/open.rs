@@ -8,8 +8,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::{Mutex, RwLock};
 use skep_abi::{
-    ABI_VERSION, CONFIG, CONNTRACK, CT_COUNTS, Config, ConfigFlags, CtCounts, CtSeed, Ip,
-    OVERLAY_VNI, WRITES,
+    ABI_VERSION, AFFINITY, CONFIG, CONNTRACK, CT_COUNTS, Config, ConfigFlags, CtCounts, CtSeed,
+    FRAGMENTS, FRAGMENTS_QUEUED_MAX, Ip, LRU_SLOTS, LruMap, OVERLAY_VNI, SESSIONS, UDP_ORIGIN,
+    WRITES,
 };
 
 use crate::datapath::remote::encode_cidrs;
@@ -65,7 +66,7 @@ impl Datapath {
             Pods::Foreign => &[TableSet::Services],
             Pods::Chained(_) => &[TableSet::Services, TableSet::Policy],
         };
-        let migration = Migration::begin(&pins, &options.sizes, awaited)?;
+        let migration = Migration::begin(&pins, options, awaited)?;
         let programs = load(&pins)?;
 
         // An earlier daemon may have been killed during a write.
@@ -240,10 +241,43 @@ fn write_config(
         flood_threshold: options.flood_threshold,
         foreign_tunnel_port: current.foreign_tunnel_port,
         pad: 0,
+        paused_until: 0,
+        lru_slots: plan_lru_slots(inspector)?,
     };
 
     inspector.maps[CONFIG].put(&0, &config)?;
     Ok(config)
+}
+
+/// Divides `LRU_SLOTS` among the maps, in the order of [`LruMap`].
+fn plan_lru_slots(inspector: &Inspector) -> Result<[[u32; 2]; LruMap::COUNT], Error> {
+    /// `LOCAL_FREE_TARGET`: the free elements of an LRU map that the kernel keeps for each CPU. It
+    /// evicts entries rather than take those of another CPU.
+    const FREE_PER_CPU: u32 = 128;
+    let cpus = aya::util::nr_cpus()
+        .map_err(|(_, error)| error)
+        .context(|| "count the CPUs".to_owned())?;
+    let spare = FREE_PER_CPU * (cpus as u32 + 1);
+
+    let maps = &inspector.maps;
+    let capacities = [
+        maps[AFFINITY].capacity()?,
+        maps[SESSIONS].capacity()?,
+        maps[UDP_ORIGIN].capacity()?,
+        maps[FRAGMENTS].capacity()?,
+        FRAGMENTS_QUEUED_MAX,
+    ];
+    // A map that an upgrade has kept may be larger than the settings say.
+    let total: u64 = capacities.into_iter().map(u64::from).sum();
+    let rows = u64::from(maps[LRU_SLOTS].capacity()?).min(total);
+
+    let mut end = 0;
+    Ok(capacities.map(|capacity| {
+        let share = (u64::from(capacity) * rows / total) as u32;
+        let first = end;
+        end += share;
+        [first, share.min(capacity - spare.min(capacity / 2))]
+    }))
 }
 
 /// Gives a new connection table the seed of its hash function. A table that has one keeps it.

@@ -5,7 +5,7 @@ use std::os::fd::AsFd as _;
 
 use aya::maps::MapData;
 use aya::programs::loaded_programs;
-use skep_abi::{MAPS, MapKind, MapSpec};
+use skep_abi::{LruMap, MAPS, MapKind, MapSpec};
 
 use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
@@ -26,10 +26,11 @@ impl Inspector {
             .programs()?
             .into_iter()
             .find(|row| row.name == "host_ingress");
+        let [_, slots] = self.config()?.lru_slots[LruMap::FragmentQueue as usize];
         let fragments = program
             .and_then(|row| find_map(row.id, FRAGMENT_QUEUE))
             .map(|map| {
-                hash_pressure(&map)
+                hash_pressure(&map, slots)
                     .map(|used| (FRAGMENT_QUEUE, used))
                     .context(|| format!("list map {FRAGMENT_QUEUE}"))
             });
@@ -61,7 +62,7 @@ fn find_map(program_id: u32, name: &str) -> Option<MapData> {
     maps.find(|map| map.info().is_ok_and(|info| info.name() == name.as_bytes()))
 }
 
-fn hash_pressure(map: &MapData) -> io::Result<f64> {
-    let fd = map.fd().as_fd();
-    Ok(sys::keys(fd)?.len() as f64 / f64::from(sys::info::<sys::MapInfo>(fd)?.max_entries))
+fn hash_pressure(map: &MapData, slots: u32) -> io::Result<f64> {
+    let entries = sys::keys(map.fd().as_fd())?.len() as f64;
+    Ok((entries / f64::from(slots.max(1))).min(1.0))
 }

@@ -28,6 +28,8 @@ pub fn pin_dir(node: &str) -> PathBuf {
 /// Subdirectories: current maps, and maps of another layout that programs still use.
 pub(crate) const MAPS: &str = "maps";
 const FORMER: &str = "former";
+/// Subdirectory for former maps while they are being removed.
+const DISCARDED: &str = "discarded";
 /// Subdirectory for the maps of test runs, while their programs are being loaded.
 pub(crate) const TRIALS: &str = "trials";
 
@@ -123,7 +125,8 @@ impl Pins {
         let maps = self.dir.join(MAPS);
         let former = self.dir.join(FORMER);
         if !former.exists() {
-            return Ok(());
+            // A daemon may have been killed while it removed them.
+            return self.forget_former();
         }
         remove_dir(&maps)?;
         fs::rename(&former, &maps).context(|| format!("move {}", former.display()))
@@ -136,7 +139,14 @@ impl Pins {
 
     /// Removes the maps of `former/`.
     pub(crate) fn forget_former(&self) -> Result<(), Error> {
-        remove_dir(&self.dir.join(FORMER))
+        let former = self.dir.join(FORMER);
+        let discarded = self.dir.join(DISCARDED);
+        remove_dir(&discarded)?;
+        // If this daemon is killed, the next one must find all of the maps or none.
+        if former.exists() {
+            fs::rename(&former, &discarded).context(|| format!("move {}", former.display()))?;
+        }
+        remove_dir(&discarded)
     }
 
     pub(crate) fn link(&self, name: &str) -> PathBuf {
@@ -197,7 +207,7 @@ impl Pins {
 
     /// Removes all pins and their directory.
     pub(crate) fn remove_all(&self) -> Result<(), Error> {
-        for sub in ["links", MAPS, FORMER, TRIALS] {
+        for sub in ["links", MAPS, FORMER, DISCARDED, TRIALS] {
             remove_dir(&self.dir.join(sub))?;
         }
         fs::remove_dir(&self.dir).context(|| format!("remove {}", self.dir.display()))?;

@@ -5,6 +5,7 @@
 //! and entries that programs write, are copied.
 
 mod connections;
+mod pause;
 
 use std::os::fd::{AsFd as _, OwnedFd};
 
@@ -18,7 +19,7 @@ use crate::kernel::pin::{Pins, difference, is_fixed};
 use crate::kernel::sys;
 use crate::loader::layout::create_map;
 use crate::loader::load::Programs;
-use crate::loader::options::Sizes;
+use crate::loader::options::{Options, Sizes};
 
 /// The first layout of Skep 0.2.
 const ABI_VERSION_MIN: u32 = 12;
@@ -50,7 +51,7 @@ impl Migration {
     /// be adopted.
     pub(crate) fn begin(
         pins: &Pins,
-        sizes: &Sizes,
+        options: &Options,
         awaited: &[TableSet],
     ) -> Result<Option<Self>, Error> {
         // An earlier daemon ended before its new maps were complete, so programs still use the old
@@ -60,6 +61,9 @@ impl Migration {
         if let Some(found) = pinned_version(pins)?.filter(|found| *found < ABI_VERSION_MIN) {
             return Err(Error::TooOld { found });
         }
+        pause::end_abandoned(pins, &options.nat_ports)?;
+
+        let sizes = &options.sizes;
         let keeps_table = has_table(pins, sizes);
         let is_outdated = is_outdated(pins)?;
 

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use skep_abi::{
     AFFINITY, BACKENDS, CONNTRACK, CT_BUCKETS, CT_TICK_BITS, CtBucket, CtState, CtTimeouts,
-    DOMAINS, IPCACHE, MAPS, MapKind, MapSpec, NAMES, SESSIONS, SVC, UDP_ORIGIN,
+    DOMAINS, FRAGMENTS, FRAGMENTS_QUEUED_MAX, IPCACHE, LRU_SLOTS, MAPS, MapKind, MapSpec, NAMES,
+    SESSIONS, SVC, UDP_ORIGIN,
 };
 
 use crate::kernel::pin::is_fixed;
@@ -312,6 +313,10 @@ impl Sizes {
             name if [AFFINITY.name, SESSIONS.name, UDP_ORIGIN.name].contains(&name) => {
                 spec.entries * self.connections.div_ceil(CONNTRACK.entries)
             }
+            name if name == LRU_SLOTS.name => [*AFFINITY, *SESSIONS, *UDP_ORIGIN, *FRAGMENTS]
+                .iter()
+                .map(|map| self.of(map))
+                .fold(FRAGMENTS_QUEUED_MAX, u32::saturating_add),
             name if name == IPCACHE.name => self.prefixes,
             _ => spec.entries,
         }

@@ -186,8 +186,8 @@ fn neither_a_pod_nor_its_namespace_takes_the_whole_table() {
     let first = fill(0);
     let second = fill(1);
     assert!(
-        first == 439 && first + second <= 473,
-        "six sevenths and twelve thirteenths: {first}, {second}"
+        first == 421 && first + second <= 449,
+        "7/8 and 14/15 of 480 rows, and one of the reserve: {first}, {second}"
     );
     call_at(&cluster.outside, node_port(&cluster, 0)).unwrap();
 
@@ -509,7 +509,7 @@ fn two_cpus_leave_the_table_and_its_counters_consistent() {
 }
 
 #[test]
-fn the_maps_take_73_mib_and_hold_200_000_connections() {
+fn the_maps_take_77_mib_and_hold_200_000_connections() {
     let cluster = cluster(|options| {
         options.sizes.connections = CONNTRACK.entries;
         options.timeouts = options
@@ -530,7 +530,7 @@ fn the_maps_take_73_mib_and_hold_200_000_connections() {
             _ => map.memory_bytes,
         };
         let bytes: u64 = maps.iter().map(size).sum();
-        assert!(bytes <= 73 << 20, "{bytes} bytes in {maps:#?}");
+        assert!(bytes <= 77 << 20, "{bytes} bytes in {maps:#?}");
     }
     let flood = |own_port| {
         let socket = UdpSocket::bind(("0.0.0.0", own_port)).unwrap();

@@ -835,12 +835,13 @@ fn a_udp_flood_displaces_no_established_flow() {
 
         assert!(node.counter(Metric::CtEvicted) > u64::from(10 * ROWS));
         assert_eq!(entries(), before, "{path:?}");
-        flows.iter().for_each(ask_after_flood);
+        // A lost answer takes as long as the report lasts, so the report comes first.
         let reported: Vec<_> = floods()
             .into_iter()
             .map(|it| (it.kind(), it.service))
             .collect();
         assert_eq!(reported, [("UDP", "test/udp".to_owned())]);
+        flows.iter().for_each(ask_after_flood);
         call_at(&cluster.outside, FRONTENDS[0]).unwrap();
     }
 }
@@ -849,7 +850,7 @@ fn a_udp_flood_displaces_no_established_flow() {
 fn forged_flows_that_are_established_leave_room_for_tcp_and_for_older_flows() {
     const ROWS: u32 = 256;
     /// A little less than the share of all UDP from outside.
-    const FILLED: usize = 230;
+    const FILLED: usize = 218;
     let cluster = LOCAL.cluster(|options| {
         options.sizes.connections = ROWS;
         for name in ["udp", "udp-stream"] {

@@ -15,13 +15,13 @@ use crate::fragments::raw;
 use crate::policy::set_policy;
 
 /// `IPPROTO_RAW`: the socket sends whole IP packets.
-const RAW: u8 = 255;
+pub(crate) const RAW: u8 = 255;
 const FRAGMENT_LEN: usize = 1_200;
 /// Orders of a datagram's four fragments.
 const ORDERS: [[usize; 4]; 4] = [[0, 1, 2, 3], [3, 2, 1, 0], [1, 0, 3, 2], [2, 3, 0, 1]];
 
 /// The IP packets of a fragmented datagram.
-fn fragments(from: SocketAddr, to: SocketAddr, id: u16, payload: &[u8]) -> Vec<Vec<u8>> {
+pub(crate) fn fragments(from: SocketAddr, to: SocketAddr, id: u16, payload: &[u8]) -> Vec<Vec<u8>> {
     let (builder, addresses) = match (from.ip(), to.ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => (
             PacketBuilder::ipv4(from.octets(), to.octets(), 64),

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_abi::{LAST_USED, Metric, PROTO_TCP};
+use skep_abi::{LAST_USED, Metric, PROTO_TCP, WAITING_PER_TICK_MAX};
 use skep_bpf::{ExplainContext, Explainer, Question, Sender, Verdict, WaitingPacket};
 use skep_netmodel::sleep::{Phase, Sleep};
 use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, RoutingMode, Scope};
@@ -17,6 +17,7 @@ use skep_testkit::{Netns, wait_until};
 use socket2::{Domain, Socket, Type};
 
 use crate::announce::{ADDRESSES, LONG, announce};
+use crate::shares::{fix_seed, serve_in};
 
 const PORT: u16 = 30_080;
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -385,6 +386,41 @@ fn a_flood_is_dropped_and_explain_wakes_nothing() {
     let socket = datagrams_at(&pod.netns, 0, vip(0));
     (0..5_000).for_each(|_| assert_eq!(socket.send(b"who").unwrap(), 3));
     assert!(node.counter(Metric::DropWaitFull) > 0);
+}
+
+#[test]
+fn a_namespace_with_many_flooded_services_leaves_room_for_another() {
+    const SERVICES: u16 = 20;
+    let cluster = start(RoutingMode::Native);
+    let node = &cluster.nodes[0];
+    let own = node.spec.addresses[0];
+    fix_seed(node);
+    serve(&cluster, Phase::Asleep, &[]);
+    let ports = 31_000..31_000 + SERVICES;
+    for port in ports.clone() {
+        serve_in(node, "greedy", Protocol::Udp, port, &[], |spec| {
+            spec.options.sleep = Some(Sleep {
+                idle_s: 1,
+                wake_timeout_s: 1,
+                phase: Phase::Asleep,
+                since_s: 0,
+            });
+        });
+    }
+
+    // Nothing reads the packets meanwhile, as if the daemon were busy.
+    for port in ports {
+        let socket = datagrams_at(&cluster.outside, 0, (own, port).into());
+        for _ in 0..=WAITING_PER_TICK_MAX {
+            socket.send(b"who").unwrap();
+        }
+    }
+    assert!(node.counter(Metric::DropWaitFull) > 0);
+    begin(
+        &cluster,
+        (&cluster.outside, (own, PORT).into()),
+        Type::DGRAM,
+    );
 }
 
 /// Such connections are translated per packet, where the client is its address and not its network

@@ -153,7 +153,7 @@ impl Node<'_> {
             let mut open = Vec::new();
             self.observe(resource, || {
                 client.enter(|| open.extend((0..512).map_while(|_| connect(target).ok())))?;
-                // One owner gets six sevenths of the connection table.
+                // One owner gets 82 % of the connection table.
                 Ok(!open.is_empty()
                     && self.drops(reason)? > before
                     && self.pressure(resource)? > 0.8)

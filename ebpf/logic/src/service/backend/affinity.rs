@@ -65,10 +65,11 @@ pub fn recall_affinity<T: BackendTables>(
     now_ns: u64,
 ) -> Recalled {
     let mut last = Affinity::default();
-    if !tables.affinity(key(flow, query), &mut last) {
+    if !tables.affinity(affinity_key(flow, query), &mut last) {
         return Recalled::Nothing;
     }
 
+    query.is_recalled = true;
     copy(&mut query.backend.addr, &last.addr);
     query.backend.row = last.row;
     // The entry may be from another port of the Service.
@@ -96,18 +97,19 @@ pub fn store_affinity<T: BackendTables>(tables: &T, flow: &Tuple, query: &Query,
         pad: [0; 2],
         row: query.backend.row,
     };
-    tables.set_affinity(key(flow, query), last);
+    tables.set_affinity(affinity_key(flow, query), last);
 }
 
 /// Whether the client has a last backend, however old.
 #[inline(always)]
 pub(super) fn has_affinity<T: BackendTables>(tables: &T, flow: &Tuple, query: &Query) -> bool {
     query.frontend.affinity_timeout_s != 0
-        && tables.affinity(key(flow, query), &mut Affinity::default())
+        && tables.affinity(affinity_key(flow, query), &mut Affinity::default())
 }
 
+/// The key of a client's last backend.
 #[inline(always)]
-const fn key(flow: &Tuple, query: &Query) -> AffinityKey {
+pub const fn affinity_key(flow: &Tuple, query: &Query) -> AffinityKey {
     AffinityKey {
         client: flow.src,
         service: query.frontend.affinity_id,

@@ -2,10 +2,10 @@
 //! of a UDP socket in `UDP_ORIGIN`.
 
 use aya_ebpf::bindings::bpf_sock_addr;
-use aya_ebpf::helpers::bpf_get_socket_cookie;
+use aya_ebpf::helpers::{bpf_get_netns_cookie, bpf_get_socket_cookie};
 use aya_ebpf::programs::SockAddrContext;
 use skep_abi::{
-    Be16, Ip, Origin, PROTO_UDP, SockFlags, SockOrigin, SockTransport, TcpConnect, Tuple,
+    Be16, Ip, LruMap, Origin, PROTO_UDP, SockFlags, SockOrigin, SockTransport, TcpConnect, Tuple,
     UdpOriginKey,
 };
 use skep_global::global;
@@ -13,9 +13,44 @@ use skep_logic::{Call, History, copy};
 
 use crate::hook::sock_ops::now_us;
 use crate::maps::{SOCK_ORIGIN, SealedMap as _, UDP_ORIGIN};
+use crate::table::conntrack::now;
+use crate::table::lru::{Owned, new_claim, rank, take_slot};
 
 /// `TCP_ESTABLISHED`, which is also the state of a connected UDP socket.
 const CONNECTED: u32 = 1;
+/// How long an idle translation is kept from other owners, in seconds. Nothing tells when its
+/// socket closes.
+const ORIGIN_IDLE_S: u32 = 3_600;
+/// A unit of [`Origin::used`] has `1 << USED_BITS` ticks.
+const USED_BITS: u32 = 8;
+
+struct Origins;
+
+impl Owned for Origins {
+    const MAP: LruMap = LruMap::UdpOrigin;
+    const IS_TRANSIENT: bool = true;
+    type Key = UdpOriginKey;
+
+    #[inline(always)]
+    fn last_use(key: &UdpOriginKey, added: u32) -> Option<u32> {
+        let element = UDP_ORIGIN.get_ptr(key)?;
+        // SAFETY: the field is read at once. That of a reused element only makes the choice worse.
+        let used = unsafe { (*element).value.used };
+        let now = now() >> USED_BITS;
+        let idle = u32::from((now as u16).wrapping_sub(used));
+        Some(added.max(now.saturating_sub(idle) << USED_BITS))
+    }
+
+    #[inline(always)]
+    fn remove(key: &UdpOriginKey) {
+        let _ = UDP_ORIGIN.remove(key);
+    }
+
+    #[inline(always)]
+    fn rank(row: u32) -> u64 {
+        rank_origin(row)
+    }
+}
 
 /// The socket's latest translation, if it has one.
 #[inline(always)]
@@ -174,13 +209,35 @@ fn set_aside(ctx: *mut bpf_sock_addr, origin: &SockOrigin, is_frontend: bool) {
     let other = Origin {
         addr: *to.0,
         port: to.1,
-        pad: 0,
+        used: (now() >> USED_BITS) as u16,
         row: origin.transport.row(),
     };
-    // Replacing an entry in a full table would evict others, so only changes are written.
+    // Only changes are written, because a socket may alternate between Services with each call.
     if !has_origin(&key, &other) {
+        if !has_key(&key) {
+            admit_origin(ctx, &key);
+        }
         write_origin(&key, &other);
     }
+}
+
+#[global]
+fn has_key(key: &UdpOriginKey) -> bool {
+    UDP_ORIGIN.get_ptr(*key).is_some()
+}
+
+/// Charges a new entry to the socket's network namespace, which is that of a pod or of the host.
+#[global]
+fn admit_origin(ctx: *mut bpf_sock_addr, key: &UdpOriginKey) {
+    // SAFETY: the helper reads the context that it is given.
+    let netns = unsafe { bpf_get_netns_cookie(ctx.cast()) };
+    let claim = new_claim(LruMap::UdpOrigin, netns as u32, ORIGIN_IDLE_S);
+    take_slot::<Origins>(claim, |own| copy(own, key));
+}
+
+#[global]
+fn rank_origin(row: u32) -> u64 {
+    rank::<Origins>(row)
 }
 
 #[global]

@@ -1,7 +1,7 @@
 //! Allocates the source port of a translated connection, and its SNAT address (ADR 222, 374, 375).
 
 use skep_abi::{
-    ConfigFlags, CtEntryFlags, CtKind, Metric, PROTO_TCP, PROTO_UDP, RemoteFlags, Tuple,
+    ConfigFlags, CtEntryFlags, CtKind, Metric, PROTO_TCP, PROTO_UDP, RemoteFlags, Tuple, is_reserve,
 };
 use skep_global::global;
 use skep_logic::{
@@ -16,19 +16,23 @@ use crate::kernel::random;
 use crate::kernel::socket::{NODE_NETNS, is_connected, socket_state};
 use crate::maps::{config, count};
 use crate::table::address::{is_node, remote_flags};
+use crate::table::backend::seed;
 use crate::table::conntrack::{Added, connections_of, find_connection, reserve, set_source};
 use crate::table::datagram::is_traced;
 use crate::table::inherited::is_inherited;
 use crate::table::service::is_frontend;
 
-/// A pod with this many connections keeps no port of the reserve.
+/// The pods of a namespace with this many connections keep no port of the reserve.
 const BUSY_CONNECTIONS: i32 = 256;
 
 /// Chooses and reserves a source port, by the rules in `cx.ports`.
 #[global]
 pub(super) fn allocate_port(packet: impl AnyPacket, cx: &mut Context) -> Added {
-    // The daemon has not yet told the programs the port range, or the node's address.
-    let has_no_range = config().is_none_or(|config| config.nat_port_min > config.nat_port_max);
+    // The daemon has not yet told the programs the port range, or the node's address. Or it is
+    // moving the connections to another table.
+    let has_no_range = config().is_none_or(|config| {
+        config.nat_port_min > config.nat_port_max || config.paused_until > cx.now.into()
+    });
     if has_no_range || cx.conn.entry.to.src.is_none() {
         return Added::Taken;
     }
@@ -89,7 +93,8 @@ fn prefers_own_port(cx: &Context) -> bool {
     let port = cx.new.original.src_port.get();
     match cx.conn.entry.kind {
         CtKind::MASQUERADE => {
-            let is_busy = connections_of(cx.new.owners[1]) >= BUSY_CONNECTIONS;
+            let group = cx.new.owners[0];
+            let is_busy = is_reserve(group) || connections_of(group) >= BUSY_CONNECTIONS;
             config().is_some_and(|config| may_keep_port(config, port, is_busy))
         }
         // A local pod's direct TCP connections to the backend leave no trace, and would break.
@@ -157,9 +162,16 @@ fn choose_port(cx: &mut Context, attempt: u32) {
     let random = random();
     let Some(config) = config() else { return };
     let kind = cx.conn.entry.kind;
+    // Only the reserves are shared out by namespace.
+    let namespace = if attempt >= TRIES_COMMON && cx.is_from_pod() {
+        cx.src.namespace ^ seed()
+    } else {
+        0
+    };
     let port = snat_port(
         config,
         &cx.new.original,
+        namespace,
         kind,
         port_range(cx),
         attempt,

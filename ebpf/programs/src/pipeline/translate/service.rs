@@ -161,7 +161,7 @@ pub fn adopt_first_datagram(cx: &mut Context) {
     choose_metering(cx);
     if track::add_as_is(cx).is_ok() && cx.conn.is(CtKind::SERVICE) && !cx.conn.is_reply() {
         add_stat(cx.conn.entry.service, FLOW, 0);
-        add_to_session(&cx.reply_tuple, &cx.conn.entry);
+        add_to_session(&cx.reply_tuple, &cx.conn.entry, cx.query.frontend.namespace);
         // The packet needs the entry of the other direction.
         track::track_packet(cx);
     }
@@ -483,7 +483,7 @@ fn use_node_address(cx: &mut Context) {
 #[inline(always)]
 fn note_session(cx: &Context) {
     if joins_session(&cx.query) {
-        add_to_session(&cx.flow.tuple, &cx.conn.entry);
+        add_to_session(&cx.flow.tuple, &cx.conn.entry, cx.query.frontend.namespace);
     }
 }
 

@@ -7,12 +7,12 @@ use std::mem::offset_of;
 use std::os::fd::{AsFd as _, OwnedFd};
 
 use skep_abi::{
-    Be16, CONFIG, CONNTRACK, Config, CtCache, CtEntry, CtEntryFlags, CtKind, CtRow, CtState,
-    CtStatus, CtStatusFlags, CtVerdict, CtWindows, Ip, Metric, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
-    Tuple,
+    Be16, CONFIG, CONNTRACK, CtCache, CtEntry, CtEntryFlags, CtKind, CtRow, CtState, CtStatus,
+    CtStatusFlags, CtVerdict, CtWindows, Ip, Metric, PROTO_SCTP, PROTO_TCP, PROTO_UDP, Tuple,
 };
 use skep_logic::{is_closed, ticks_left};
 
+use super::pause::with_pause;
 use crate::error::{Context as _, Error};
 use crate::kernel::clock::{now_ns, ticks};
 use crate::kernel::pin::Pins;
@@ -92,20 +92,14 @@ impl FormerTable {
         attach: impl FnOnce() -> Result<(), Error>,
     ) -> Result<(), Error> {
         let config = Table::open(pins, CONFIG)?.get(&0)?.unwrap_or_default();
-        let configs: Vec<_> = [&pins.require_map(&CONFIG)?]
+        let current = pins.require_map(&CONFIG)?;
+        let configs: Vec<_> = [&current]
             .into_iter()
             .chain(self.0.get(CONFIG.name))
-            .flat_map(OwnedFd::try_clone)
             .collect();
-        let allow = |last| {
-            configs
-                .iter()
-                .try_for_each(|map| set_last_port(map, last))
-                .context(|| "write map CONFIG".to_owned())
-        };
 
         let began = ticks(now_ns()).saturating_sub(1);
-        let copy = |since| {
+        let copy = |since| -> Result<(), Error> {
             let mut all = self
                 .read(since)
                 .context(|| "read the former connection table".to_owned())?;
@@ -132,12 +126,11 @@ impl FormerTable {
         // The first pass copies most connections while new ones are still accepted. The second,
         // with new ones stopped, copies only those that have had a packet since.
         copy(0)?;
-        let switched = allow(0)
-            .and_then(|()| sys::grace_period().context(|| "wait for a grace period".to_owned()))
-            .and_then(|()| copy(began))
-            .and_then(|()| attach());
-        // New connections are accepted again even if the switch has failed.
-        allow(config.nat_port_max).and(switched)
+        with_pause(&configs, config.nat_port_max, || {
+            sys::grace_period().context(|| "wait for a grace period".to_owned())?;
+            copy(began)?;
+            attach()
+        })
     }
 
     /// The connections that had a packet since a tick. A later one replaces an earlier one.
@@ -262,14 +255,6 @@ impl FormerTable {
             .zip(values.chunks(info.value_size as usize).map(decode))
             .collect())
     }
-}
-
-/// Sets the last SNAT port in a `CONFIG` of any version. Its offset never changes.
-fn set_last_port(config: &OwnedFd, port: u16) -> io::Result<()> {
-    let mut value = vec![0; sys::info::<sys::MapInfo>(config.as_fd())?.value_size as usize];
-    sys::lookup(config.as_fd(), &0_u32, &mut value)?;
-    value[offset_of!(Config, nat_port_max)..][..2].copy_from_slice(&port.to_ne_bytes());
-    sys::update(config.as_fd(), &0_u32, value.as_slice())
 }
 
 fn translated(key: &Tuple, flow: &NatFlow) -> CtRow {
