@@ -7,8 +7,8 @@ use crate::{AFFINITY, FRAGMENTS, SESSIONS, UDP_ORIGIN};
 maps! {
     mod lru;
 
-    /// A slot for each entry of an [`LruMap`]. A map has fewer slots than elements, so that programs
-    /// choose what is evicted, and not the kernel.
+    /// A slot for each entry of an [`LruMap`]. A map has fewer slots than elements, so that
+    /// programs choose what is evicted, and not the kernel.
     LRU_SLOTS: Array<u32, LruSlot> by Programs {
         entries: AFFINITY::SPEC.entries
             + SESSIONS::SPEC.entries

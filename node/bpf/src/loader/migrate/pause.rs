@@ -29,8 +29,8 @@ const FIRST_PORT: usize = offset_of!(Config, nat_port_min);
 const LAST_PORT: usize = offset_of!(Config, nat_port_max);
 const PAUSED_UNTIL: usize = offset_of!(Config, paused_until);
 
-/// Runs `work` while the programs of these `CONFIG` maps are paused. Nothing else may write the maps
-/// meanwhile. `last_port` ends the port range of older programs afterwards.
+/// Runs `work` while the programs of these `CONFIG` maps are paused. Nothing else may write the
+/// maps meanwhile. `last_port` ends the port range of older programs afterwards.
 pub(super) fn with_pause(
     configs: &[&OwnedFd],
     last_port: u16,
