@@ -320,6 +320,68 @@ shares! {
         }
     }
 
+    "The datapath" {
+        /// The connection table. A pod and its namespace are charged, and for a pod that the node
+        /// does not know, its address and the namespace that it calls. Further connections come
+        /// from the reserve.
+        CONNECTION_TABLE by Namespace in "ebpf/programs/src/pipeline/track.rs": Custom {
+            test: "the_remote_clients_of_one_namespace_leave_connections_to_those_of_another",
+            maps: &["CONNTRACK", "CT_BUCKETS"],
+        }
+
+        /// The connection table's reserve, in small parts for each namespace, outside source, or
+        /// destination of a node. Further connections are dropped as `table_full`.
+        CONNECTION_RESERVE by Source in "ebpf/programs/src/pipeline/track.rs": Custom {
+            test: "owners_that_fill_the_connection_table_together_leave_its_reserve_to_others",
+            maps: &[],
+        }
+
+        /// The NAT ports to one destination. They end in a reserve for each namespace and source.
+        /// Further connections are dropped as `nat_ports`.
+        NAT_PORTS by Namespace in "ebpf/logic/src/port.rs": Custom {
+            test: "a_namespace_leaves_nat_ports_to_another",
+            maps: &[],
+        }
+
+        /// The privileged NAT ports to one destination, with the reserve 600 to 663.
+        PRIVILEGED_PORTS by Namespace in "ebpf/logic/src/port.rs": Custom {
+            test: "a_namespace_leaves_privileged_ports_to_another",
+            maps: &[],
+        }
+
+        /// Packets for sleeping Services on their way to the daemon. A local pod's namespace is
+        /// charged, and otherwise the Service. Further ones are dropped as `wait_full`.
+        WAITING_RATE by Service in "ebpf/programs/src/slow_path/wait.rs": Custom {
+            test: "a_namespace_with_many_flooded_services_leaves_room_for_another",
+            maps: &["WAITING"],
+        }
+
+        /// The affinities and sessions of clients. The largest owner loses an idle entry.
+        AFFINITIES by Namespace in "ebpf/programs/src/table/lru.rs": Custom {
+            test: "the_clients_of_a_namespace_evict_no_affinity_and_no_session_of_another",
+            maps: &["AFFINITY", "SESSIONS"],
+        }
+
+        /// Translations of UDP sockets, by network namespace. The largest owner loses an idle one.
+        UDP_TRANSLATIONS by Pod in "ebpf/programs/src/table/lru.rs": Custom {
+            test: "the_sockets_of_a_network_namespace_evict_no_translation_of_another",
+            maps: &["UDP_ORIGIN"],
+        }
+
+        /// Fragmented datagrams. A local pod's namespace is charged. The largest owner loses one.
+        FRAGMENTS by Source in "ebpf/programs/src/table/lru.rs": Custom {
+            test: "a_source_evicts_no_fragment_of_another",
+            maps: &["FRAGMENTS"],
+        }
+
+        /// New entries in the flow history, by sending pod or node. Further flows are counted as
+        /// `flow_not_kept`.
+        FLOW_HISTORY by Pod in "ebpf/abi/src/event.rs": Custom {
+            test: "a_scan_does_not_displace_the_flows_of_others",
+            maps: &["RECENT"],
+        }
+    }
+
     "An ingress proxy" {
         /// Entries of routes. The largest objects answer 500, and get an Event.
         ROUTE_ENTRIES by Namespace in "node/ingress/src/routes.rs": Custom {

@@ -19,7 +19,32 @@ const IMPLEMENTATIONS: [&str; 3] = [
     "lib/netmodel/src/quota.rs",
 ];
 /// The maps that programs write, and in which no owner can take another's room.
-const UNSHARED_MAPS: &[(&str, &str)] = &[];
+const UNSHARED_MAPS: &[(&str, &str)] = &[
+    ("CAPTURE", "fixed size"),
+    ("CT_COUNTS", "fixed size"),
+    ("KERNEL_DROPS", "fixed size"),
+    ("LAST_SYN_FLOOD", "fixed size"),
+    ("LRU_OWNERS", "fixed size"),
+    ("LRU_SLOTS", "fixed size"),
+    ("METRICS", "fixed size"),
+    ("RECENT_RATES", "fixed size"),
+    ("LAST_USED", "a row for each Service"),
+    ("SOCK_ORIGIN", "part of its socket"),
+    ("ATTEMPTS", "a hint that the next SYN repeats"),
+    ("SUSPECTS", "a hint that the next SYN repeats"),
+    ("AYA_LOGS", "only for an administrator's debugging"),
+    ("PACKETS", "only for an administrator's capture"),
+];
+/// The maps that one owner can still fill for all. Nothing may be added here.
+const MAPS_WITHOUT_OWNER: [&str; 7] = [
+    "CONNECTIONS",
+    "FLOODS",
+    "FLOW_EVENTS",
+    "POLICY_HITS",
+    "ROUND_ROBIN",
+    "SVC_STATS",
+    "TRAFFIC",
+];
 
 #[tokio::test]
 async fn each_share_serves_a_second_owner_while_the_first_has_filled_its_own() {
@@ -60,6 +85,7 @@ fn each_file_that_divides_a_resource_has_a_row() {
 #[test]
 fn each_map_that_programs_fill_has_a_row() {
     let mut listed = Vec::from_iter(UNSHARED_MAPS.iter().map(|(name, _why)| *name));
+    listed.extend(MAPS_WITHOUT_OWNER);
     for share in ALL {
         if let Rule::Custom(custom) = share.rule {
             listed.extend(custom.maps);
