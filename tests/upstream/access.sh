@@ -72,6 +72,7 @@ refused "only set SKEP_REMOVE" job set env daemonset/skep-network OTHER=true
 refused "change to spec.template.spec.containers" job set image daemonset/skep-network skep=other
 refused "change to spec.template.spec" job set serviceaccount daemonset/skep-network other
 refused "change to metadata.labels" job label node "$other" trusted=true
+refused "may not claim" job label node "$other" --overwrite network.skep.io/serving=other
 refused "change to spec" job taint node "$other" other=true:NoExecute
 refused "only delete Skep's Leases" job -n kube-node-lease delete lease "$other"
 

@@ -64,8 +64,8 @@ spec:
     # So it ends with the Node, and other nodes can see and replace it.
     - expression: >-
         request.operation == 'DELETE' ||
-        object.metadata.?ownerReferences.orValue([]).map(it, [it.apiVersion, it.kind, it.name, it.uid]) ==
-        [['v1', 'Node', variables.node, request.userInfo.extra['authentication.kubernetes.io/node-uid'][0]]]
+        object.metadata.?ownerReferences.orValue([]).map(it, [it.apiVersion, it.kind, it.name]) ==
+        [['v1', 'Node', variables.node]]
       message: a daemon's Lease must have its own Node as the only owner
     {{- if eq $.Values.mode "network" }}
     - expression: >-

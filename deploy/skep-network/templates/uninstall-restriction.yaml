@@ -53,6 +53,10 @@ spec:
         variables.pair[0].metadata.annotations[key] == variables.pair[1].metadata.annotations[key])
       message: the uninstall Job may only remove Skep's conditions and annotations
     - expression: >-
+        request.resource.resource != 'nodes' ||
+        [variables.pair.map(it, it.metadata.?labels[?'network.skep.io/serving'].orValue('-'))].all(pair, pair[0] in ['-', pair[1]])
+      message: the uninstall Job may not claim that Skep serves a node
+    - expression: >-
         request.resource.resource != 'daemonsets' ||
         [variables.pair.map(it, it.spec.template.spec.containers)].all(pair,
         size(pair[0]) == size(pair[1]) && pair[0].all(one, one == pair[0][0] || one in pair[1]) &&

@@ -121,7 +121,7 @@ impl Announcer {
                     .iter()
                     .filter_map(|range| range.hosts().nth(1))
                     .collect(),
-                owner: None,
+                owner: watch::Sender::default(),
                 wanted: wanted.subscribe(),
                 holders,
             },
@@ -151,7 +151,7 @@ impl Announcer {
                 Some(event) = self.node.next() => {
                     if let Event::Apply(node) | Event::InitApply(node) = event {
                         self.labels = Some(node.labels().clone());
-                        self.candidate.owner = node.owner_ref(&());
+                        self.candidate.owner.send_replace(node.owner_ref(&()));
                     }
                 }
             }

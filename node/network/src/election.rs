@@ -65,8 +65,8 @@ pub(crate) struct Candidate {
     pub(crate) node: String,
     /// An address of each of its pod CIDRs.
     pub(crate) via: Vec<IpAddr>,
-    /// The Node, which owns the Leases for garbage collection.
-    pub(crate) owner: Option<OwnerReference>,
+    /// The Node, which owns the Leases for garbage collection. It may register anew.
+    pub(crate) owner: watch::Sender<Option<OwnerReference>>,
     /// The addresses that this node could hold.
     pub(crate) wanted: watch::Receiver<BTreeSet<IpAddr>>,
     pub(crate) holders: watch::Sender<Holders>,
@@ -213,7 +213,7 @@ impl Candidate {
                 name: Some(name),
                 labels: Some([(LABEL.to_owned(), String::new())].into()),
                 annotations: Some([(VIA.to_owned(), via)].into()),
-                owner_references: self.owner.clone().map(|owner| vec![owner]),
+                owner_references: self.owner.borrow().clone().map(|owner| vec![owner]),
                 ..ObjectMeta::default()
             },
             spec: Some(LeaseSpec {
@@ -226,7 +226,7 @@ impl Candidate {
 
     async fn renew_heartbeat(&self) -> kube::Result<()> {
         let api = self.api();
-        let lease = self.lease(format!("{HEARTBEAT_PREFIX}{}", self.node));
+        let mut lease = self.lease(format!("{HEARTBEAT_PREFIX}{}", self.node));
         match api
             .patch(
                 &lease.name_any(),
@@ -237,6 +237,13 @@ impl Candidate {
         {
             Err(kube::Error::Api(status)) if status.code == 404 => {
                 api.create(&PostParams::default(), &lease).await
+            }
+            // A patch keeps the labels and annotations that others have added, which admission
+            // refuses.
+            Err(kube::Error::Api(status)) if matches!(status.code, 403 | 422) => {
+                let name = lease.name_any();
+                lease.metadata.resource_version = api.get(&name).await?.resource_version();
+                api.replace(&name, &PostParams::default(), &lease).await
             }
             patched => patched,
         }

@@ -56,8 +56,7 @@ pub(super) fn admit(
     if let Some(why) = why {
         return Err(attributes.forbidden(&why));
     }
-    tie_to_node(admission, attributes, object);
-    Ok(())
+    tie_to_node(admission, attributes, object)
 }
 
 pub(super) fn check_delete(
@@ -334,20 +333,28 @@ fn added_finalizer(attributes: &Attributes<'_>, object: &dyn Object) -> Option<S
 
 /// Makes the Node the only owner of what a node writes for itself, so that the garbage collector
 /// deletes that with the Node. Events, mirror pods and pods' certificate requests end otherwise.
-fn tie_to_node(admission: &Admission, attributes: &Attributes<'_>, object: &mut dyn Object) {
+fn tie_to_node(
+    admission: &Admission,
+    attributes: &Attributes<'_>,
+    object: &mut dyn Object,
+) -> Result<(), ApiError> {
     const OWNED: [(&str, &str); 4] = [
         ("certificates.k8s.io", "certificatesigningrequests"),
         ("coordination.k8s.io", "leases"),
         ("resource.k8s.io", "resourceslices"),
         ("storage.k8s.io", "csinodes"),
     ];
-    let Some(node) = attributes.request.user.node() else {
-        return;
-    };
     let is_owned = |(group, plural): &(&str, &str)| attributes.is_for(group, plural);
-    let Some(claims) = (admission.holders.nodes.get(node)).filter(|_| OWNED.iter().any(is_owned))
-    else {
-        return;
+    let user = &attributes.request.user;
+    let Some(node) = user.node().filter(|_| OWNED.iter().any(is_owned)) else {
+        return Ok(());
+    };
+    let Some(claims) = admission.holders.nodes.get(node) else {
+        // A node renews its certificate also before it registers, and such requests expire.
+        if attributes.is_for("certificates.k8s.io", "certificatesigningrequests") {
+            return Ok(());
+        }
+        return Err(attributes.forbidden(&format!("node \"{node}\" is not registered")));
     };
 
     let owners = &mut object.meta_mut().owner_references;
@@ -365,6 +372,7 @@ fn tie_to_node(admission: &Admission, attributes: &Attributes<'_>, object: &mut 
             ..OwnerReference::default()
         }]);
     }
+    Ok(())
 }
 
 /// The subject of a certificate request, if it is not the node itself.

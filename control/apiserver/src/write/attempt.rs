@@ -307,7 +307,7 @@ async fn commit(
             claims: ClaimChange::between(old_claims, &claims),
             also: charges.puts(),
             namespace: writer.admission.namespace(attributes)?,
-            urgency: share::urgency(attributes),
+            urgency: share::urgency(attributes, encoded.encoded.len()),
         };
         match storage.commit(commit).await? {
             Outcome::Committed(revision) => {

@@ -31,6 +31,11 @@ const CONTENT_BYTES_MAX: usize = 2 << 20;
 #[doc(alias = "limit")]
 const RESERVE_BYTES: usize = 16 << 10;
 
+/// How much larger than the rest of a pod or a claim the status that a node reports can be. The
+/// object's namespace pays for it.
+#[doc(alias = "limit")]
+const STATUS_EXCESS_BYTES_MAX: usize = 128 << 10;
+
 /// Objects of this size cannot reach the decoder's limit on memory. Larger ones can, after
 /// admission has added to them, so they are decoded once more.
 const SMALL_BYTES: usize = 64 << 10;
@@ -62,7 +67,7 @@ fn check_size(
     current: Option<&Cached>,
     json: &[u8],
 ) -> Result<(), ApiError> {
-    if json.len() <= CONTENT_BYTES_MAX {
+    if json.len() <= STATUS_EXCESS_BYTES_MAX {
         return Ok(());
     }
     // An object that is already too large can still shrink. Only the cached form has a revision.
@@ -72,6 +77,18 @@ fn check_size(
         };
         len(json) > current.map_or(0, stored_len).max(limit)
     };
+    let is_node_status = part == Part::Status
+        && attributes.request.user.node().is_some()
+        && attributes.target.namespace.is_some();
+    if is_node_status && grows_beyond(STATUS_EXCESS_BYTES_MAX, status_excess) {
+        return Err(too_large(&format!(
+            "the status may be {STATUS_EXCESS_BYTES_MAX} bytes larger than the rest of the object"
+        )));
+    }
+
+    if json.len() <= CONTENT_BYTES_MAX {
+        return Ok(());
+    }
     let reserve = current.map_or(0, |_| reserve(attributes, part));
     if grows_beyond(OBJECT_BYTES_MAX + reserve, <[u8]>::len) {
         return Err(ApiError::too_large(OBJECT_BYTES_MAX + reserve));
@@ -82,16 +99,19 @@ fn check_size(
         .subresources
         .contains(&Subresource::Status);
     if has_status && reserve == 0 && grows_beyond(CONTENT_BYTES_MAX, content_len) {
-        let why = format!(
-            "Request entity too large: limit is {CONTENT_BYTES_MAX} without status and managed fields"
-        );
-        return Err(ApiError::new(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            "RequestEntityTooLarge",
-            why,
-        ));
+        return Err(too_large(&format!(
+            "limit is {CONTENT_BYTES_MAX} without status and managed fields"
+        )));
     }
     Ok(())
+}
+
+fn too_large(why: &str) -> ApiError {
+    ApiError::new(
+        StatusCode::PAYLOAD_TOO_LARGE,
+        "RequestEntityTooLarge",
+        format!("Request entity too large: {why}"),
+    )
 }
 
 /// How far an update may exceed [`OBJECT_BYTES_MAX`].
@@ -105,6 +125,11 @@ fn reserve(attributes: &Attributes<'_>, part: Part) -> usize {
         (Account::Node(_), Part::Status) => RESERVE_BYTES,
         _ => 0,
     }
+}
+
+/// How much larger an object's status and managed fields are than the rest.
+fn status_excess(json: &[u8]) -> usize {
+    json.len().saturating_sub(2 * content_len(json))
 }
 
 /// The size of an object without its status and managed fields.

@@ -222,12 +222,15 @@ fn policy_entries(policy: &Value) -> usize {
 /// The cost of a pod's new labels. It reads only as many policies as it takes to reach the maximum.
 fn relabel_entries(cache: &Cache, namespace: &str) -> usize {
     const ROWS_MAX: usize = (FREE_ENTRIES + CHARGED_ENTRIES_MAX) * RELABEL_DIVISOR;
+    const ROW_BYTES: usize = 256;
     let Some(served) = Served::find(&cache.registry(), NETWORKING, "v1", "networkpolicies") else {
         return 0;
     };
     let policies = cache.list(&served, &format!("{namespace}/")).items;
     let rows = policies.iter().try_fold(0, |rows, policy| {
-        Some(rows + policy_entries(&policy.value())).filter(|rows| *rows < ROWS_MAX)
+        // A policy with few rows can still be long, and take as long to read.
+        let own = policy_entries(&policy.value()).max(policy.bytes().len() / ROW_BYTES);
+        Some(rows + own).filter(|rows| *rows < ROWS_MAX)
     });
     rows.unwrap_or(ROWS_MAX) / RELABEL_DIVISOR
 }

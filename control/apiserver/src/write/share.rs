@@ -5,6 +5,7 @@
 //! reads the cache, so concurrent writes can exceed a share by their own size.
 
 use skep_https::{Account, Credential, count_refusal};
+use skep_netmodel::election::ADDRESS_PREFIX;
 use skep_registry::Object;
 use skep_shares::{CHARGED_TO, STORED_BY_CREDENTIAL, STORED_BY_JOINED_NODES, STORED_BY_NAMESPACE};
 use skep_store::Urgency;
@@ -21,6 +22,8 @@ use crate::storage::{Storage, Target};
 const RECORDS: &str = "issuedcertificates";
 /// A node can always report a status of this size, so that a full share never makes it `NotReady`.
 const NODE_STATUS_BYTES: usize = 32 << 10;
+/// Leases up to this size are written whatever is full. Those of nodes and elections are smaller.
+const LEASE_BYTES: usize = 4 << 10;
 
 /// Sets the annotation [`CHARGED_TO`], whatever the client has sent.
 pub(super) fn assign(cache: &Cache, attributes: &Attributes<'_>, part: Part, new: &mut dyn Object) {
@@ -71,6 +74,11 @@ pub(super) fn check(
     // Statuses, bindings and revocations must get through, and the size of an object bounds them.
     let is_exempt = match attributes.request.user.account() {
         Account::ControlPlane => current.is_some() || target.namespace.is_none(),
+        // A node has two Leases of its own, but it could create one for any address.
+        Account::Node(_) if is_system_lease(target, len) => {
+            let name = new.meta().name.as_deref().unwrap_or_default();
+            current.is_some() || !name.starts_with(ADDRESS_PREFIX)
+        }
         Account::Node(_) if target.namespace.is_some() => charged_to.is_none(),
         Account::Node(_) => {
             current.is_some() && target.served.plural == "nodes" && len <= NODE_STATUS_BYTES
@@ -90,16 +98,10 @@ pub(super) fn check(
     Ok(())
 }
 
-/// How much of the store's reserve a write may use.
-pub(super) fn urgency(attributes: &Attributes<'_>) -> Urgency {
+/// How much of the store's reserve a write may use. `len` is the object's new size.
+pub(super) fn urgency(attributes: &Attributes<'_>, len: usize) -> Urgency {
     let target = attributes.target;
-    let is_built_in = target.served.definition.is_none();
-    let is_system_lease = matches!(
-        target.namespace.as_deref(),
-        Some("kube-node-lease" | "kube-system")
-    ) && target.served.plural == "leases";
-
-    if is_record(target) || is_built_in && is_system_lease {
+    if is_record(target) || is_system_lease(target, len) {
         Urgency::Vital
     } else if attributes.request.user.account().is_system()
         && !attributes.request.user.is_in("system:masters")
@@ -146,7 +148,7 @@ fn refusal(storage: &Storage, payer: Payer<'_>, more: u64) -> Option<String> {
         ),
         Payer::JoinedWith(token) => (
             format!("the nodes that joined as {token:?}"),
-            ", or raise --store-quota-mib",
+            ", join further nodes with a new token, or raise --store-quota-mib",
         ),
         Payer::Credential(user) | Payer::CredentialIn(user, _) => (format!("user {user:?}"), ""),
     };
@@ -164,13 +166,23 @@ fn node_and_token(cache: &Cache, user: &UserInfo) -> String {
     let records = Served::find(&cache.registry(), "skep.io", "v1alpha1", RECORDS);
     let id = Credential::id_of(&user.name, &user.uid);
     let record = records.and_then(|records| cache.get(&records, &id));
+    // An administrator or an external CA can sign any name, also one with the separator.
+    let name = user.name.replace(',', "%2C");
     match record
         .as_ref()
         .and_then(|it| it.selectable.charged_to.as_ref())
     {
-        Some(token) => format!("{},{token}", user.name),
-        None => user.name.clone(),
+        Some(token) => format!("{name},{token}"),
+        None => name,
     }
+}
+
+fn is_system_lease(target: &Target, len: usize) -> bool {
+    let namespace = target.namespace.as_deref();
+    target.served.group == "coordination.k8s.io"
+        && target.served.plural == "leases"
+        && matches!(namespace, Some("kube-node-lease" | "kube-system"))
+        && len <= LEASE_BYTES
 }
 
 fn is_record(target: &Target) -> bool {

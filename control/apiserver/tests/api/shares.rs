@@ -2,9 +2,9 @@
 
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{ConfigMap, Event, Namespace, Node};
+use k8s_openapi::api::core::v1::{ConfigMap, Event, Namespace, Node, Pod};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role};
-use kube::api::{Api, DeleteParams, ListParams};
+use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
 use skep_apiserver::Options;
@@ -132,6 +132,9 @@ async fn a_node_and_a_token_fill_only_their_own_share_of_the_store() {
     }
 
     // What a node writes for itself has no finalizers, and ends with its Node.
+    let unregistered = Api::<Lease>::namespaced(second, "kube-node-lease");
+    let refusal = create(&unregistered, json!({"metadata": {"name": "b"}})).await;
+    expect(&refusal, "node \"b\" is not registered");
     let leases = Api::<Lease>::namespaced(first, "kube-node-lease");
     let kept = json!({"metadata": {"name": "a", "finalizers": ["example.com/keep"]}});
     expect(
@@ -172,6 +175,25 @@ async fn a_node_and_a_token_fill_only_their_own_share_of_the_store() {
         &create(&requests("system:bootstrap:second"), request).await,
         "",
     );
+}
+
+#[tokio::test]
+async fn a_node_cannot_fill_a_namespaces_share_with_the_status_of_its_pods() {
+    let (server, _) = start(1_024).await;
+    let spec = json!({"nodeName": "a", "containers": [{"name": "c", "image": "i"}]});
+    let pod = json!({"metadata": {"name": "p"}, "spec": spec});
+    let pods = Api::<Pod>::default_namespaced;
+    expect(&create(&pods(server.client()), pod).await, "");
+
+    let node = pods(server.api.client("system:node:a", &["system:nodes"]));
+    let report = async |kib: usize| {
+        let patch = Patch::Merge(json!({"status": {"message": "x".repeat(kib << 10)}}));
+        let params = PatchParams::default();
+        node.patch_status("p", &params, &patch).await.map(drop)
+    };
+    report(120).await.unwrap();
+    let refusal = report(130).await.unwrap_err().to_string();
+    expect(&refusal, "larger than the rest of the object");
 }
 
 #[tokio::test]

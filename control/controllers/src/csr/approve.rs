@@ -82,7 +82,7 @@ fn belongs_to_node(request: &CertificateRequest) -> bool {
         && request
             .common_name
             .strip_prefix(NODE_PREFIX)
-            .is_some_and(|name| !name.is_empty())
+            .is_some_and(|name| skep_registry::dns1123_subdomain(name).is_empty())
 }
 
 /// Whether the request has exactly the expected usages; `key encipherment` is optional.
@@ -190,6 +190,14 @@ mod tests {
     const A: (&str, &str) = ("system:node:a", NODES);
     const CLIENT: &[&str] = &["client auth", "digital signature"];
     const SERVING: &[&str] = &["server auth", "digital signature", "key encipherment"];
+
+    #[test]
+    fn a_name_that_no_node_can_have_is_not_approved() {
+        for name in ["system:node:", "system:node:a,b", "system:node:A"] {
+            let request = csr(NODE_CLIENT, TOKEN, CLIENT, request(name, NODES, &[], &[]));
+            assert!(matches!(approval(&request, None), Verdict::Ignore));
+        }
+    }
 
     #[test]
     fn first_and_own_client_certificates_are_approved() {

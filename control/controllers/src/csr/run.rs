@@ -25,6 +25,9 @@ use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, name, with_keys_of};
 use crate::options::{CertificateOrder, Signer};
 
+/// How often a request is looked at while the wall clock has jumped.
+const CLOCK_RETRY: Duration = Duration::from_secs(5);
+
 #[derive(Clone, Debug)]
 pub(crate) enum Stage {
     /// Approves requests of nodes.
@@ -76,6 +79,7 @@ struct Observed {
     excess: Requests,
     stage: Stage,
     now: Timestamp,
+    is_clock_steady: bool,
 }
 
 enum Plan {
@@ -117,6 +121,7 @@ impl Reconciler for Controller {
             excess,
             stage: self.stage.clone(),
             now: now(),
+            is_clock_steady: skep_wallclock::read().is_steady(),
         }))
     }
 
@@ -131,6 +136,8 @@ impl Reconciler for Controller {
             }
             Stage::Sign(_) => match sign::decide(&observed.request) {
                 SigningDecision::Ignore => Plan::Nothing,
+                // The signer would refuse, and a request that has failed is never signed.
+                SigningDecision::Sign(_) if !observed.is_clock_steady => Plan::After(CLOCK_RETRY),
                 SigningDecision::Sign(order) => Plan::Sign(order),
                 SigningDecision::Refuse(why) => Plan::Fail(why),
             },

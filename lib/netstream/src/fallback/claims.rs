@@ -44,12 +44,19 @@ pub struct Addressing {
 #[derive(Default)]
 pub(super) struct Claims {
     own: String,
+    /// Without the ranges that conflict with this node's own addresses.
     addressing: Addressing,
+    /// As configured.
+    pod_ranges: Vec<IpNet>,
+    /// Whether a list is in progress, so that a Node may be still to come.
+    is_listing: bool,
+    /// Whether the incumbents are still those from the kernel's maps.
+    is_seeded: bool,
     /// With only the fields that the network reads.
     nodes: BTreeMap<String, (Node, NodeClaims)>,
     /// The node that had an InternalIP or a key first. This outlasts a relist.
     incumbents: HashMap<Claim, String>,
-    /// For those without an incumbent, the nodes that prefer it to their other addresses.
+    /// The claimants of those without an incumbent.
     contenders: HashMap<Claim, Vec<String>>,
     /// The accepted pod CIDRs with their nodes, by their first address. They do not overlap.
     pod_cidrs: BTreeMap<IpAddr, (IpNet, String)>,
@@ -119,14 +126,21 @@ impl NodeClaims {
         })
     }
 
-    /// Whether an InternalIP is the first of its family. A node that only adds another's address to
-    /// its own would get that node's traffic, but one that prefers it sends its own there.
-    fn prefers(&self, claim: &Claim) -> bool {
+    fn has_key(&self) -> bool {
+        self.claims.iter().any(|it| matches!(it, Claim::Key(_)))
+    }
+
+    /// Whether an InternalIP is the one that `viewer` sends this node's traffic to. A node that only
+    /// adds another's address to its own would get that node's traffic, but one that prefers it
+    /// sends its own there.
+    fn prefers(&self, claim: &Claim, viewer: Option<&Self>) -> bool {
         let Claim::InternalIp(address) = claim else {
             return true;
         };
-        let mut all = self.internal_ips();
-        all.find(|it| it.is_ipv4() == address.is_ipv4()) == Some(*address)
+        let family = viewer.and_then(|viewer| viewer.internal_ips().next());
+        let is_ipv4 = family.unwrap_or(*address).is_ipv4();
+        let of_family = self.internal_ips().find(|it| it.is_ipv4() == is_ipv4);
+        of_family.or_else(|| self.internal_ips().next()) == Some(*address)
     }
 }
 
@@ -168,17 +182,20 @@ impl Claims {
             incumbents: internal_ips
                 .map(|(address, node)| (Claim::InternalIp(address), node))
                 .collect(),
+            is_seeded: true,
+            pod_ranges: addressing.pod_ranges.clone(),
             addressing,
             ..Self::default()
         }
     }
 
     pub(super) fn pod_ranges(&self) -> &[IpNet] {
-        &self.addressing.pod_ranges
+        &self.pod_ranges
     }
 
     /// Forgets the objects before a list, but not who had an address first.
     pub(super) fn begin_list(&mut self) {
+        self.is_listing = true;
         self.nodes.clear();
         self.refused.clear();
         self.refused_pods.clear();
@@ -245,6 +262,7 @@ impl Claims {
 
     /// Checks all Nodes. Returns the names of those with another result than before.
     pub(super) fn judge_nodes(&mut self) -> BTreeSet<String> {
+        self.drop_wrong_ranges();
         self.update_incumbents();
         let mut refused = self.assign_pod_cidrs();
         for (name, (_, node)) in self.nodes.iter().filter(|(name, _)| **name != self.own) {
@@ -318,6 +336,7 @@ impl Claims {
 
     /// Checks the pods after a list and [`Claims::judge_nodes`]. Returns as [`Claims::judge_pods`].
     pub(super) fn end_list(&mut self) -> Vec<Entry> {
+        self.is_listing = false;
         self.pod_ips.retain(|address, (pod, _)| {
             let listed = self.ips_of_pods.get(pod);
             listed.is_some_and(|all| all.contains(address))
@@ -333,53 +352,111 @@ impl Claims {
 
     fn check_node(&self, name: &str, node: &NodeClaims, claim: &Claim) -> Result<(), String> {
         if let Claim::InternalIp(address) = claim
-            && self.addressing.uses_pod_cidrs
-            && !(node.internal_ips().take(NODE_INTERNAL_IPS_MAX)).any(|it| it == *address)
+            && self.is_excess(node, *address)
         {
             return Err(format!(
                 "status.addresses: a node can report at most {NODE_INTERNAL_IPS_MAX} InternalIPs"
             ));
         }
         // Nobody is known to have had it first, and this node gains no traffic by it.
-        if self.contenders.contains_key(claim) && node.prefers(claim) {
+        if self.contenders.contains_key(claim) && node.prefers(claim, self.own_node()) {
             return Ok(());
         }
         check_claim(self, name, claim)
     }
 
+    /// Whether an InternalIP is beyond the limit. Other CNI plugins may give a node many.
+    fn is_excess(&self, node: &NodeClaims, address: IpAddr) -> bool {
+        let mut allowed = node.internal_ips().take(NODE_INTERNAL_IPS_MAX);
+        self.addressing.uses_pod_cidrs && !allowed.any(|it| it == address)
+    }
+
     fn check_pod(&self, pod: &PodClaims) -> Result<(), String> {
         // This node knows which addresses its own pods have.
-        let mut addresses = pod.addresses.iter().filter(|_| pod.node != self.own);
-        addresses.try_for_each(|address| check_claim(self, &pod.node, &Claim::PodIp(*address)))
+        if pod.node == self.own {
+            return Ok(());
+        }
+        pod.addresses.iter().try_for_each(|&address| {
+            check_claim(self, &pod.node, &Claim::PodIp(address))?;
+            if self.addressing.uses_pod_cidrs || self.pod_ips.contains_key(&address) {
+                return Ok(());
+            }
+            // A node cannot have a pod's address, so the pod would take this one from its node.
+            check_claim(self, &pod.node, &Claim::InternalIp(address))
+        })
+    }
+
+    fn own_node(&self) -> Option<&NodeClaims> {
+        self.nodes.get(&self.own).map(|(_, claims)| claims)
+    }
+
+    /// A configured range that conflicts with this node's addresses would conflict with those of
+    /// the others too, and cut them off.
+    fn drop_wrong_ranges(&mut self) {
+        let Some((_, own)) = self.nodes.get(&self.own) else {
+            return;
+        };
+        let is_right = |range: &IpNet, pod_cidrs: &[IpNet]| {
+            let is_wrong = own.internal_ips().any(|it| range.contains(&it))
+                || pod_cidrs.iter().any(|cidr| overlap(cidr, range));
+            if is_wrong {
+                tracing::warn!(
+                    %range,
+                    "ignoring a range with this node's addresses; fix clusterCIDRs or serviceCIDRs"
+                );
+            }
+            !is_wrong
+        };
+
+        let addressing = &mut self.addressing;
+        if addressing.uses_pod_cidrs {
+            addressing.pod_ranges.retain(|range| is_right(range, &[]));
+            let services = &mut addressing.service_ranges;
+            services.retain(|range| is_right(range, &own.pod_cidrs));
+        }
     }
 
     /// The first claimant stays the incumbent until it gives the claim up, or its Node is deleted.
     fn update_incumbents(&mut self) {
         let mut claimants = HashMap::<&Claim, BTreeSet<&String>>::new();
         for (name, (_, node)) in &self.nodes {
-            for claim in node
-                .claims
-                .iter()
-                .filter(|it| !matches!(it, Claim::Address(_)))
-            {
+            let is_exclusive = |claim: &&Claim| match claim {
+                Claim::InternalIp(address) => !self.is_excess(node, *address),
+                other => matches!(other, Claim::Key(_)),
+            };
+            for claim in node.claims.iter().filter(is_exclusive) {
                 claimants.entry(claim).or_default().insert(name);
             }
         }
 
-        let former = std::mem::take(&mut self.incumbents);
-        self.contenders.clear();
+        let mut incumbents = HashMap::new();
+        let mut contenders = HashMap::new();
         for (claim, names) in claimants {
-            let incumbent = (names.get(&self.own))
-                .or_else(|| names.get(former.get(claim)?))
-                .or_else(|| names.first().filter(|_| names.len() == 1));
-            if let Some(&name) = incumbent {
-                self.incumbents.insert(claim.clone(), name.clone());
-                continue;
+            let incumbent = (names.get(&self.own).copied())
+                .or_else(|| self.former_incumbent(claim, &names))
+                .or_else(|| names.first().copied().filter(|_| names.len() == 1));
+            if let Some(name) = incumbent {
+                incumbents.insert(claim.clone(), name.clone());
+            } else {
+                contenders.insert(claim.clone(), names.into_iter().cloned().collect());
             }
-            let prefers = |name: &&String| self.nodes[*name].1.prefers(claim);
-            let contenders = names.into_iter().filter(prefers).cloned().collect();
-            self.contenders.insert(claim.clone(), contenders);
         }
+        self.incumbents = incumbents;
+        self.contenders = contenders;
+        self.is_seeded = false;
+    }
+
+    /// The one of `claimants` that has been the incumbent.
+    fn former_incumbent(&self, claim: &Claim, claimants: &BTreeSet<&String>) -> Option<&String> {
+        let name = (self.incumbents.get(claim)).filter(|name| claimants.contains(name))?;
+        // The kernel's map has one name even if the last daemon let several nodes keep the address.
+        // That does no harm unless the address selects a key.
+        let is_rival = |other: &&String| {
+            *other != name && self.nodes[*other].1.prefers(claim, self.own_node())
+        };
+        let is_doubtful =
+            self.is_seeded && !self.nodes[name].1.has_key() && claimants.iter().any(is_rival);
+        (!is_doubtful).then_some(name)
     }
 
     /// A Node's pod CIDRs never change, and it cannot forge its age, so the older Node wins.
@@ -410,9 +487,11 @@ impl Claims {
     }
 
     fn pod_cidr_conflict(&self, cidr: IpNet) -> Option<String> {
-        let overlaps = |other: &IpNet| other.contains(&cidr) || cidr.contains(other);
-        let ranges = &self.addressing.pod_ranges;
-        if !ranges.is_empty() && !ranges.iter().any(|range| range.contains(&cidr)) {
+        let overlaps = |other: &IpNet| overlap(&cidr, other);
+        let is_of_family = |range: &&IpNet| range.addr().is_ipv4() == cidr.addr().is_ipv4();
+        let ranges = self.addressing.pod_ranges.iter().filter(is_of_family);
+        let mut ranges = ranges.peekable();
+        if ranges.peek().is_some() && !ranges.any(|range| range.contains(&cidr)) {
             return Some("is outside the cluster's CIDRs".to_owned());
         }
         if self.addressing.service_ranges.iter().any(overlaps) {
@@ -423,11 +502,12 @@ impl Claims {
     }
 
     fn holder(&self, name: &str) -> Option<Holder> {
-        let (_, node) = self.nodes.get(name)?;
-        Some(Holder {
+        let node = self.nodes.get(name).map(|(_, claims)| claims);
+        // Pods may be listed before their Nodes, which must keep what they had meanwhile.
+        (node.is_some() || self.is_listing).then(|| Holder {
             node: name.to_owned(),
-            is_ready: node.is_ready,
-            has_key: node.claims.iter().any(|it| matches!(it, Claim::Key(_))),
+            is_ready: node.is_none_or(|node| node.is_ready),
+            has_key: node.is_some_and(NodeClaims::has_key),
         })
     }
 }
@@ -476,6 +556,10 @@ impl Owners for Claims {
 fn key_in(node: &Node, slot: &str) -> Option<Claim> {
     let key = node.annotations().get(slot)?.split(',').next()?;
     Some(Claim::Key(key.to_owned()))
+}
+
+fn overlap(one: &IpNet, other: &IpNet) -> bool {
+    one.contains(other) || other.contains(one)
 }
 
 fn parse_cidr(text: &str) -> Option<IpNet> {

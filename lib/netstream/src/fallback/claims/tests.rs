@@ -31,6 +31,18 @@ fn node(number: u8, addresses: &[&str], is_ready: bool) -> Node {
     skep_codec::from_value(node).unwrap()
 }
 
+fn with_key(mut node: Node) -> Node {
+    let slot = WIREGUARD_KEYS[0].to_owned();
+    node.annotations_mut().insert(slot, "key,1".to_owned());
+    node
+}
+
+fn own(addresses: &[&str]) -> Node {
+    let mut own = node(9, addresses, true);
+    own.metadata.name = Some("own".to_owned());
+    own
+}
+
 fn apply(claims: &mut Claims, nodes: impl IntoIterator<Item = Node>) {
     for node in nodes {
         claims.set_node(node, true);
@@ -101,8 +113,16 @@ fn an_address_passes_on_only_while_its_first_holder_is_away() {
 fn a_new_daemon_knows_the_holder_from_the_kernel_or_else_lets_nobody_gain() {
     let victim = || node(2, &["192.0.2.2"], true);
     let mut restarted = claims(true, &[("192.0.2.2", "n2")]);
-    apply(&mut restarted, [node(1, &["192.0.2.2"], true), victim()]);
+    apply(
+        &mut restarted,
+        [node(1, &["192.0.2.2"], true), with_key(victim())],
+    );
     assert!(accepted(&restarted, "n1").addresses.is_empty());
+
+    // Without keys, the last daemon may have let both keep it.
+    let mut restarted = claims(true, &[("192.0.2.2", "n1")]);
+    apply(&mut restarted, [node(1, &["192.0.2.2"], true), victim()]);
+    assert_eq!(accepted(&restarted, "n2").addresses, ["192.0.2.2"]);
 
     let mut fresh = claims(true, &[]);
     let older = node(1, &["192.0.2.1", "192.0.2.2"], true);
@@ -112,12 +132,34 @@ fn a_new_daemon_knows_the_holder_from_the_kernel_or_else_lets_nobody_gain() {
 }
 
 #[test]
+fn nobody_keeps_a_contested_address_of_the_family_that_the_tunnel_does_not_use() {
+    let mut claims = claims(true, &[]);
+    let first = node(1, &["192.0.2.1", "2001:db8::2"], true);
+    let second = node(2, &["192.0.2.2", "2001:db8::2"], true);
+    apply(&mut claims, [own(&["192.0.2.9"]), first, second]);
+    assert_eq!(accepted(&claims, "n1").addresses, ["192.0.2.1"]);
+    assert_eq!(accepted(&claims, "n2").addresses, ["192.0.2.2"]);
+}
+
+#[test]
+fn a_range_that_is_wrong_or_of_the_other_family_cuts_off_no_node() {
+    let mut claims = claims(true, &[]);
+    claims.addressing.pod_ranges = vec!["fd00::/48".parse().unwrap()];
+    let addressing = &mut claims.addressing;
+    addressing
+        .service_ranges
+        .push("10.42.0.0/16".parse().unwrap());
+    apply(
+        &mut claims,
+        [own(&["10.96.0.9"]), node(1, &["10.96.0.1"], true)],
+    );
+    let other = accepted(&claims, "n1");
+    assert_eq!(other.addresses, ["10.96.0.1"]);
+    assert_eq!(other.pod_cidrs, ["10.42.1.0/24"]);
+}
+
+#[test]
 fn a_copied_key_and_an_overlapping_pod_cidr_are_ignored() {
-    let with_key = |mut node: Node| {
-        let slot = WIREGUARD_KEYS[0].to_owned();
-        node.annotations_mut().insert(slot, "key,1".to_owned());
-        node
-    };
     let mut claims = claims(true, &[]);
     apply(&mut claims, [with_key(node(2, &["192.0.2.2"], true))]);
     for cidr in ["10.42.2.128/25", "10.42.0.0/16", "10.96.1.0/24"] {
@@ -167,4 +209,29 @@ fn behind_another_plugin_an_address_stays_with_its_first_pod() {
 
     claims.set_pod(first(), false, true);
     assert!(has_address(&claims.judge_pods()[0]));
+}
+
+#[test]
+fn behind_another_plugin_a_pod_takes_no_nodes_address() {
+    let mut claims = claims(false, &[]);
+    apply(
+        &mut claims,
+        [node(1, &[], true), node(2, &["192.0.2.2"], true)],
+    );
+    let entry = claims.set_pod(pod("copy", "n1", "192.0.2.2"), true, true);
+    assert!(!has_address(&entry));
+    claims.judge_nodes();
+    assert_eq!(accepted(&claims, "n2").addresses, ["192.0.2.2"]);
+}
+
+#[test]
+fn behind_another_plugin_a_pod_keeps_its_address_if_pods_are_listed_before_nodes() {
+    let mut claims = claims(false, &[]);
+    apply(&mut claims, [1, 2].map(|number| node(number, &[], true)));
+    claims.set_pod(pod("first", "n2", "10.42.1.5"), true, true);
+
+    claims.begin_list();
+    let copy = claims.set_pod(pod("copy", "n1", "10.42.1.5"), true, false);
+    let first = claims.set_pod(pod("first", "n2", "10.42.1.5"), true, false);
+    assert!(has_address(&first) && !has_address(&copy));
 }
