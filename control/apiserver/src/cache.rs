@@ -105,9 +105,18 @@ struct State {
     revisions: Vec<Revision>,
     /// By slot.
     resources: HashMap<usize, ResourceCache>,
+    /// The slots whose bytes are charged: see [`usage::charged_slots`].
+    charged: Vec<usize>,
     /// Maps a claim's key to the key of the object that holds it. The claims of addresses are
     /// IPAddress objects instead.
     claims: HashMap<Bytes, Bytes>,
+}
+
+impl State {
+    fn usages(&self) -> impl Iterator<Item = &Usage> {
+        let charged = self.charged.iter();
+        charged.filter_map(|slot| Some(&self.resources.get(slot)?.usage))
+    }
 }
 
 pub(crate) struct Cache {
@@ -178,6 +187,7 @@ impl Cache {
                 .map(|(served, handler)| (served.index(), handler))
                 .collect(),
             state: RwLock::new(State {
+                charged: usage::charged_slots(&registry),
                 revisions: vec![0; layout.len()],
                 resources: HashMap::new(),
                 claims: HashMap::new(),
@@ -324,18 +334,14 @@ impl Cache {
     /// The size of all objects.
     pub(crate) fn total_bytes(&self) -> u64 {
         let state = self.state.read();
-        state.resources.values().map(|kind| kind.usage.total).sum()
+        state.usages().map(|usage| usage.total).sum()
     }
 
     /// The size of the objects that a payer is charged for.
     pub(crate) fn bytes_of(&self, payer: Payer<'_>) -> u64 {
         let key = payer.key();
         let state = self.state.read();
-        state
-            .resources
-            .values()
-            .map(|kind| kind.usage.of(&key))
-            .sum()
+        state.usages().map(|usage| usage.of(&key)).sum()
     }
 
     /// The stats of each stored resource.

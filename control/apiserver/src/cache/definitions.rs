@@ -157,6 +157,7 @@ async fn install(
             .into_iter()
             .map(|(slot, items)| (slot, ResourceCache::new(items, revision))),
     );
+    state.charged = super::usage::charged_slots(&next);
     cache.registry.store(Arc::new(next));
     for slot in gone {
         state.resources.remove(&slot);

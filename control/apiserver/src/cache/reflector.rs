@@ -471,6 +471,7 @@ impl Cache {
                 .map(|(slot, items)| (slot, ResourceCache::new(items, revision))),
         );
         if let Some((registry, claims)) = main {
+            state.charged = super::usage::charged_slots(&registry);
             self.registry.store(registry);
             state.claims = claims;
         }

@@ -1,9 +1,11 @@
 //! The bytes of the stored objects, by who is charged for them (ADR 406).
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use crate::object::Cached;
+use skep_registry::Registry;
+
+use crate::object::{self, Cached};
 
 /// Who is charged for an object.
 #[derive(Clone, Copy, Debug)]
@@ -80,6 +82,15 @@ impl Usage {
             }
         }
     }
+}
+
+/// One slot for each kind of stored object. The cache has a copy of an object for each version, and
+/// of an Event for both its groups.
+pub(super) fn charged_slots(registry: &Registry) -> Vec<usize> {
+    let mut prefixes = HashSet::new();
+    let stored = registry.resources().iter().filter(|it| it.is_stored());
+    let first = stored.filter(|resource| prefixes.insert(object::prefix(resource)));
+    first.map(|resource| resource.slot).collect()
 }
 
 fn keys(object: &Cached) -> impl Iterator<Item = Cow<'_, str>> {

@@ -124,9 +124,16 @@ async fn responses_name_the_schema_and_the_level() {
     );
 }
 
+/// Creates the Node `a`, without which that node can write no Lease.
+async fn register(server: &Server) {
+    let node = json!({"metadata": {"name": "a"}});
+    assert_eq!(server.json("POST", "/api/v1/nodes", &node).await.0, 201);
+}
+
 #[tokio::test]
 async fn a_nodes_lease_does_not_queue_behind_the_lists_of_nodes() {
     let server = Server::start().await;
+    register(&server).await;
     let node = [
         ("impersonate-user", "system:node:a"),
         ("impersonate-group", "system:nodes"),
@@ -173,6 +180,7 @@ async fn a_noisy_client_gets_429_and_delays_no_lease_of_a_node() {
     })
     .await;
     create_level(&server, "refused").await;
+    register(&server).await;
     let leases: Api<Lease> = Api::namespaced(
         server.api.client("system:node:a", &["system:nodes"]),
         "kube-node-lease",
