@@ -1,5 +1,6 @@
 //! Writes the policy tables.
 
+mod hits;
 mod transaction;
 
 use std::collections::BTreeSet;
@@ -95,8 +96,13 @@ impl Datapath {
             after_commit(locked, &inspector.maps, plan, is_unsettled)
         })?;
         self.inspect().maps.clean_up(plan)?;
-        self.with_growth(|_, inspector| remove_names(&inspector.maps, plan))
-            .map(|()| true)
+        self.with_growth(|_, inspector| remove_names(&inspector.maps, plan))?;
+
+        // The policy is enforced all the same, and programs add counters while there is room.
+        if let Err(error) = hits::ensure_counters(&self.inspect().maps, &plan.rows, &state.names) {
+            tracing::warn!(%error, "failed to add hit counters; some rules may not be counted");
+        }
+        Ok(true)
     }
 }
 
