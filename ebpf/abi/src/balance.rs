@@ -2,7 +2,7 @@
 
 use crate::map::maps;
 use crate::plain::layout;
-use crate::{Be16, Ip};
+use crate::{Be16, Ip, NAMES};
 
 maps! {
     mod balance;
@@ -18,8 +18,8 @@ maps! {
 
     /// The next position of round robin, by the service's id.
     ROUND_ROBIN: Hash<u32, u32> by Programs {
-        // Services with round robin that have clients on this node.
-        entries: 16_384,
+        // Each Service has a name, and the daemon resizes the map together with `NAMES`.
+        entries: NAMES::SPEC.entries,
         key_name: "service",
         value_name: "position",
         former_name: Some("TURNS"),

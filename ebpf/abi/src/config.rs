@@ -166,6 +166,11 @@ pub struct Config {
     pub paused_until: u64,
     /// The first row of each [`crate::LruMap`] in `LRU_SLOTS`, and the number of its rows.
     pub lru_slots: [[u32; 2]; crate::LruMap::COUNT],
+    /// The number of connections that owners have shares of. It is [`Config::ct_rows`], except in
+    /// test runs with a smaller table.
+    pub ct_capacity: u32,
+    /// Zero.
+    pub end_pad: u32,
 }
 
 /// Whether a thread's name, as in `/proc/PID/comm`, is that of one of Skep's daemons or of
@@ -247,6 +252,6 @@ impl Interface {
 }
 
 layout! {
-    Config = 384,
+    Config = 400,
     Interface = 56,
 }

@@ -25,10 +25,10 @@ maps! {
         kept_or_else: Some("the flow history is lost"),
     }
 
-    /// New entries of `RECENT`, by the hash of their sender: a minute in the high half, and their
-    /// number in the low half.
+    /// What was added to `RECENT`, `FLOW_EVENTS` and `TRAFFIC`, by the hash of its owner: a period
+    /// in the high half, and the number of additions in the low half.
     RECENT_RATES: Array<u32, u32> by Programs {
-        entries: 4_096,
+        entries: 8_192,
     }
 }
 
@@ -158,10 +158,16 @@ pub struct Recent {
 }
 
 /// New entries that one pod or node adds to the flow history in a minute, for forwarded flows and
-/// for others each. All hosts outside the cluster count as one. Further flows are counted as
-/// `flow_not_kept`.
+/// for others each. Hosts outside the cluster have as many together, and then 16 for each Service
+/// or address that they call. Further flows are counted as `flow_not_kept`.
 #[doc(alias = "limit")]
 pub const RECENT_PER_MINUTE_MAX: u32 = 1_024;
+
+/// Flow events of one pod or node in a quarter of a second, while their buffer is half full. For
+/// hosts outside the cluster, the receiver is charged. Further events are counted as
+/// `flow_event_lost`.
+#[doc(alias = "limit")]
+pub const CROWDED_EVENTS_PER_TICK_MAX: u32 = 64;
 
 /// The row of `RECENT_RATES` that has the end of the last minute in which a forwarded flow was not
 /// kept, in minutes of the monotonic clock; 0 if there was none.

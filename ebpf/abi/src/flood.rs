@@ -1,5 +1,6 @@
 //! Floods from outside, and SYN cookies (ADR 384, 385).
 
+use crate::NAMES;
 use crate::map::maps;
 use crate::plain::layout;
 
@@ -8,8 +9,8 @@ maps! {
 
     /// What tells a flood, by the id of its service.
     FLOODS: Hash<u32, Flood> by Programs {
-        // Services that have clients outside. Others are not protected while it is full.
-        entries: 16_384,
+        // Each Service has a name, and the daemon resizes the map together with `NAMES`.
+        entries: NAMES::SPEC.entries,
         key_name: "service",
         kept_or_else: Some("handshakes with a SYN cookie fail"),
     }

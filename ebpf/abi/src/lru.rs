@@ -2,7 +2,7 @@
 
 use crate::map::maps;
 use crate::plain::layout;
-use crate::{AFFINITY, FRAGMENTS, SESSIONS, UDP_ORIGIN};
+use crate::{AFFINITY, CONNECTIONS, FRAGMENTS, SESSIONS, UDP_ORIGIN};
 
 maps! {
     mod lru;
@@ -14,7 +14,8 @@ maps! {
             + SESSIONS::SPEC.entries
             + UDP_ORIGIN::SPEC.entries
             + FRAGMENTS::SPEC.entries
-            + FRAGMENTS_QUEUED_MAX,
+            + FRAGMENTS_QUEUED_MAX
+            + CONNECTIONS::SPEC.entries,
         kept_or_else: Some("older affinities and sessions are evicted first"),
     }
 
@@ -30,7 +31,7 @@ pub const FRAGMENTS_QUEUED_MAX: u32 = 256;
 /// The counters to which the owners in one map are hashed.
 pub const LRU_COUNTERS: usize = 4_096;
 
-/// An LRU map whose entries have owners.
+/// A map whose entries have owners, and are evicted when it is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LruMap {
     /// `AFFINITY`, by the Service's namespace.
@@ -43,11 +44,13 @@ pub enum LruMap {
     Fragments,
     /// `FRAGMENT_QUEUE`, with the same owners.
     FragmentQueue,
+    /// `CONNECTIONS`, by the Service's namespace.
+    Connections,
 }
 
 impl LruMap {
     /// The number of such maps.
-    pub const COUNT: usize = 5;
+    pub const COUNT: usize = 6;
 }
 
 /// Who has a slot, and since when. It changes by compare-and-swap, as one word.
@@ -106,5 +109,5 @@ pub struct LruOwners {
 
 layout! {
     LruSlot = 48,
-    LruOwners = 131_112,
+    LruOwners = 131_120,
 }

@@ -127,7 +127,7 @@ pub enum Metric {
     CtEvicted = 86,
     /// A map's value changed while a program read it, and was read again.
     MapReread = 87,
-    /// The bytes of a connection were not counted, because `TRAFFIC` was full.
+    /// The bytes of a connection were not counted, because `TRAFFIC` had no room for its owner.
     TrafficNotKept = 88,
     /// The XDP program left a packet between a client and a remote backend to tc, because of its
     /// route, its next hop, its size or an incomplete checksum.
@@ -136,8 +136,8 @@ pub enum Metric {
     KernelDropNotReported = 90,
     /// A packet went to the daemon, to wait for its Service to wake.
     Waiting = 91,
-    /// An affinity, a session, a socket's translation or a fragment was evicted while it was still
-    /// needed, because its map is full and its owner has the most entries.
+    /// An affinity, a session, a socket's translation, a fragment or a backend's connection count
+    /// was evicted while it was still needed, because its map is full and its owner has the most.
     LruEvicted = 92,
     /// A connection that was closed within the last minute was evicted, because the table is nearly
     /// full. Its source port may be reused too early.

@@ -1,5 +1,6 @@
 //! Per-CPU service stats and policy rule hit counters.
 
+use crate::NAMES;
 use crate::map::maps;
 use crate::plain::layout;
 
@@ -8,8 +9,8 @@ maps! {
 
     /// Service stats, by id.
     SVC_STATS: PerCpuHash<u32, ServiceStats> by Programs {
-        // Services that have clients on this node.
-        entries: 65_536,
+        // Each Service has a name, and the daemon resizes the map together with `NAMES`.
+        entries: NAMES::SPEC.entries,
         key_name: "service",
         kept_or_else: Some("service stats start at 0"),
     }

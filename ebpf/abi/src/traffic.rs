@@ -10,9 +10,19 @@ maps! {
     /// Bytes of connections that have ended.
     TRAFFIC: Hash<TrafficKey, TrafficBytes> by Programs {
         // Pairs of a client and a server whose connections have ended in the last minute.
-        entries: 32_768,
+        entries: 4 * TRAFFIC_PER_MINUTE_MAX,
     }
 }
+
+/// New pairs of a client and a server that a node's traffic accounting takes in a minute, from all
+/// clients together. Further pairs are charged to an owner.
+#[doc(alias = "limit")]
+pub const TRAFFIC_PER_MINUTE_MAX: u32 = 16_384;
+
+/// Further pairs in that minute for the local pods of one namespace. Other clients get 64 for each
+/// Service or server. The connections of further pairs are counted as `traffic_not_kept`.
+#[doc(alias = "limit")]
+pub const NAMESPACE_TRAFFIC_PER_MINUTE_MAX: u32 = 1_024;
 
 /// Key of `TRAFFIC`: all connections of a client to a server.
 #[repr(C)]

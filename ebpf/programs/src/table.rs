@@ -14,6 +14,7 @@ pub mod hop;
 pub mod inherited;
 pub mod lru;
 pub mod policy;
+pub mod rate;
 pub mod service;
 pub mod session;
 pub mod traffic;

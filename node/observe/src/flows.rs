@@ -21,6 +21,8 @@ use crate::{Verify, v1};
 
 /// Polling interval. The kernel buffers about 13,000 events.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Events in one poll, so that a flood does not keep the others from being sent.
+const POLL_EVENTS_MAX: usize = 1 << 15;
 /// Cache TTL for names and filters.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The result of a read of all Services is kept at least this many times as long as the read took.
@@ -501,7 +503,7 @@ impl Reader {
     /// Sends the events since the last call.
     fn forward(&mut self, kernel: &Inspector) {
         let mut batches: [Vec<v1::FlowEvent>; WATCHES_MAX] = Default::default();
-        while let Some(event) = self.events.next_event() {
+        for event in std::iter::from_fn(|| self.events.next_event()).take(POLL_EVENTS_MAX) {
             let message = self.decoder.message(kernel, &event);
             for (row, batch) in batches.iter_mut().enumerate() {
                 // The kernel sets one bit for each filter that the event has passed.

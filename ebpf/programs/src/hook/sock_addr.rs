@@ -28,6 +28,7 @@ use self::origin::{
 use crate::maps::{POD_NETNS, SealedMap as _, UDP_ORIGIN, count, is_on};
 use crate::observe::event::report_and_keep;
 use crate::observe::stats::{FLOW, REFUSED, add_stat};
+use crate::table::backend::admit_backend;
 use crate::table::claim::drain_if_expired;
 use crate::table::inherited::is_inherited;
 use crate::table::service::{Services, has_local_server};
@@ -78,7 +79,11 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
                     remember_flow(ctx, call);
                 } else {
                     // `host_wait` counts a diverted connection.
-                    store_origin(ctx, call, flags_of(call).when(action == Action::Translate));
+                    let flags = flags_of(call).when(action == Action::Translate);
+                    store_origin(ctx, call, flags);
+                    if flags.contains(SockFlags::COUNTED) {
+                        admit_backend(&call.query);
+                    }
                     if is_on(ConfigFlags::FOLLOWED) {
                         report_call(ctx, call, TRANSLATED);
                     }

@@ -173,9 +173,10 @@ fn settle_socket(ctx: &mut SockOpsContext) {
         (bytes, (*ops).remote_port >> 16)
     };
     let service = stored(ctx, 0).map_or(0, |origin| origin.service);
+    let (source, server) = ends(ops);
     let mut key = TrafficKey {
         client: client(ops),
-        server: ends(ops).1,
+        server,
         service,
     };
     if service == 0 {
@@ -191,7 +192,7 @@ fn settle_socket(ctx: &mut SockOpsContext) {
             key.server = Ip::NONE;
         }
     }
-    add_traffic(&key, &bytes);
+    add_traffic(&key, &bytes, &source);
 }
 
 /// The socket's network namespace, as the client of a Service.

@@ -1,10 +1,12 @@
 //! Flow events for watchers and for the history. Without a watcher, a forwarded flow costs reading
 //! a flag.
 
-use aya_ebpf::bindings::BPF_RB_NO_WAKEUP;
+use aya_ebpf::bindings::{BPF_RB_AVAIL_DATA, BPF_RB_NO_WAKEUP};
 use aya_ebpf::cty::c_void;
-use aya_ebpf::helpers::bpf_loop;
-use skep_abi::{ConfigFlags, FlowEvent, FlowVerdict, Metric, PROTO_TCP, WATCHES_MAX};
+use aya_ebpf::helpers::{bpf_loop, bpf_ringbuf_query};
+use skep_abi::{
+    CT_TICK_BITS, ConfigFlags, FlowEvent, FlowVerdict, Map as _, Metric, PROTO_TCP, WATCHES_MAX,
+};
 use skep_global::global;
 use skep_logic::{TCP_SYN, Transport, is_wanted};
 
@@ -13,6 +15,9 @@ use crate::kernel::packet::AnyPacket;
 use crate::kernel::{coarse_ns, now_ns};
 use crate::maps::{FLOW_EVENTS, WATCHES, count, is_on};
 use crate::observe::history::keep_event;
+use crate::table::rate::{
+    EVENTS_BY_RECEIVER, EVENTS_BY_SENDER, is_known_sender, receiver_owner, sender_owner,
+};
 
 /// Counts a decision about a packet. Watchers that trace its connection get it, if the connection
 /// begins with the packet.
@@ -96,11 +101,33 @@ pub fn report(event: &mut FlowEvent) {
     event.watches = search.watches as u8;
     event.time_ns = now_ns();
     // The reader polls: a wakeup per event would slow connections down.
-    if FLOW_EVENTS
-        .output(&*event, BPF_RB_NO_WAKEUP.into())
-        .is_err()
+    if !is_admitted(event)
+        || FLOW_EVENTS
+            .output(&*event, BPF_RB_NO_WAKEUP.into())
+            .is_err()
     {
         count(Metric::FlowEventLost);
+    }
+}
+
+/// Whether an event may enter the buffer. Its second half is shared out among the senders.
+#[inline(always)]
+fn is_admitted(event: &FlowEvent) -> bool {
+    const HALF_BYTES: u64 = skep_abi::FLOW_EVENTS::SPEC.entries as u64 / 2;
+    let ring = (&raw const FLOW_EVENTS).cast_mut().cast();
+    // SAFETY: the map is a ring buffer.
+    let is_crowded = unsafe { bpf_ringbuf_query(ring, BPF_RB_AVAIL_DATA.into()) } >= HALF_BYTES;
+    !is_crowded || charge_event(event, is_known_sender(&event.src, event.netns))
+}
+
+/// Charges an event to its sender if that is known, and otherwise to its receiver.
+#[global]
+fn charge_event(event: &FlowEvent, is_known: bool) -> bool {
+    let tick = (event.time_ns >> CT_TICK_BITS) as u32;
+    if is_known {
+        EVENTS_BY_SENDER.take(sender_owner(&event.src, event.netns), tick)
+    } else {
+        EVENTS_BY_RECEIVER.take(receiver_owner(event.service, event.dst.words()[3]), tick)
     }
 }
 

@@ -3,8 +3,8 @@
 //! read only on demand (ADR 322).
 
 use skep_abi::{
-    FlowEvent, FlowVerdict, Ip, Metric, PROTO_SCTP, PROTO_TCP, PROTO_UDP, RECENT_GAP_ROW,
-    RECENT_PER_MINUTE_MAX, Recent, RecentKey, RemoteFlags, Tuple,
+    FlowEvent, FlowVerdict, Ip, Metric, PROTO_SCTP, PROTO_TCP, PROTO_UDP, RECENT_GAP_ROW, Recent,
+    RecentKey, Tuple,
 };
 use skep_global::global;
 use skep_logic::{TCP_ACK, TCP_SYN, Transport};
@@ -13,10 +13,10 @@ use crate::context::Context;
 use crate::kernel::{coarse_ns, jiffies};
 use crate::maps::{RECENT, RECENT_RATES, count};
 use crate::observe::listener::note_accepted;
-use crate::table::address::remote_flags;
-use crate::table::policy::has_identity;
-
-const NS_PER_MINUTE: u64 = 60_000_000_000;
+use crate::table::rate::{
+    HISTORY_BY_RECEIVER, HISTORY_BY_SENDER, HISTORY_OUTSIDE, is_known_sender, minute,
+    receiver_owner, sender_owner,
+};
 
 /// Keeps the flow of a pod's packet that has passed the policies. Of TCP, only the answer to a SYN
 /// counts, so that a scan of closed ports leaves no forwarded flows.
@@ -123,44 +123,47 @@ fn refresh(key: &RecentKey, more: u32, now_ns: u64) -> bool {
 /// Adds an entry within the sender's rate, so that no sender flushes the history.
 #[inline(always)]
 fn add(key: &RecentKey, sender: &Ip, first: u32, service: u32, time_ns: u64) {
-    let is_known = remote_flags(sender).intersects(RemoteFlags::PODS | RemoteFlags::NODE)
-        || has_identity(sender);
-    let [_, b, _, d] = if is_known { sender.words() } else { [0; 4] };
-    let hash =
-        (u64::from(b) << 32 | u64::from(d) ^ key.netns).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
-    let row = (hash as u32 & !1 | u32::from(key.verdict == FlowVerdict::FORWARDED))
-        % (RECENT_GAP_ROW - 1);
-    let Some(rate) = RECENT_RATES.get_ptr_mut(row) else {
-        return;
-    };
-    // SAFETY: as in `refresh`.
-    let rate = unsafe { &mut *rate };
-    let minutes = (time_ns / NS_PER_MINUTE) as u32;
-    let minute = minutes << 16;
-    let added = if *rate & !0xffff == minute {
-        *rate & 0xffff
-    } else {
-        0
-    };
-    if added >= RECENT_PER_MINUTE_MAX {
-        count(Metric::FlowNotKept);
-        if let Some(gap) = RECENT_RATES
-            .get_ptr_mut(RECENT_GAP_ROW)
-            .filter(|_| key.verdict == FlowVerdict::FORWARDED)
-        {
-            // SAFETY: the pointer is valid for the row.
-            unsafe { *gap = minutes + 1 };
-        }
+    let is_known = is_known_sender(sender, key.netns);
+    if !admit_to_history(key, sender, is_known, service, time_ns) {
         return;
     }
-    *rate = minute | (added + 1);
-    let _ = RECENT.insert(
-        key,
-        Recent {
-            time_ns,
-            count: first,
-            service,
-        },
-        0,
-    );
+    let recent = Recent {
+        time_ns,
+        count: first,
+        service,
+    };
+    let _ = RECENT.insert(key, recent, 0);
+}
+
+/// Charges a new entry to its sender if that is known, and otherwise to its receiver.
+#[global]
+fn admit_to_history(
+    key: &RecentKey,
+    sender: &Ip,
+    is_known: bool,
+    service: u32,
+    time_ns: u64,
+) -> bool {
+    let minute = minute(time_ns);
+    let is_forwarded = key.verdict == FlowVerdict::FORWARDED;
+    let has_room = if is_known {
+        let owner = sender_owner(sender, key.netns);
+        HISTORY_BY_SENDER.half(is_forwarded).take(owner, minute)
+    } else {
+        // The sender is one of the two ends, so this leaves the other.
+        let receiver = key.src.words()[3] ^ key.dst.words()[3] ^ sender.words()[3];
+        let owner = receiver_owner(service, receiver);
+        HISTORY_OUTSIDE.half(is_forwarded).take(0, minute)
+            || HISTORY_BY_RECEIVER.half(is_forwarded).take(owner, minute)
+    };
+    if has_room {
+        return true;
+    }
+
+    count(Metric::FlowNotKept);
+    if is_forwarded && let Some(gap) = RECENT_RATES.get_ptr_mut(RECENT_GAP_ROW) {
+        // SAFETY: the pointer is valid for the row.
+        unsafe { *gap = minute + 1 };
+    }
+    false
 }

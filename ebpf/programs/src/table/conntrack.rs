@@ -443,9 +443,13 @@ fn exhausted_share(new: &CtRow) -> Share {
     let group = new.owners[0];
     let reserved = counts.reserved();
     let exhausted = if is_reserve(group) {
-        exhausted_reserve_owner(owned, is_outside(group), reserved, config.ct_rows)
+        exhausted_reserve_owner(owned, is_outside(group), reserved, config.ct_capacity)
     } else {
-        exhausted_owner(owned, counts.charged.wrapping_sub(reserved), config.ct_rows)
+        exhausted_owner(
+            owned,
+            counts.charged.wrapping_sub(reserved),
+            config.ct_capacity,
+        )
     };
     match exhausted {
         None => Share::None,
@@ -571,11 +575,11 @@ fn is_crowded_out(status: u64, now: u32) -> bool {
     };
     let used = counts.used as u32;
     if !ReuseCost::of(CtStatus::from_bits(status), now, false).is_early() {
-        return used > config.ct_rows / 2;
+        return used > config.ct_capacity / 2;
     }
 
     // Without its entry, the port would look free while the server is still in `TIME_WAIT`.
-    let is_nearly_full = used > config.ct_rows - config.ct_rows / 8;
+    let is_nearly_full = used > config.ct_capacity - config.ct_capacity / 8;
     if is_nearly_full {
         count(Metric::TimeWaitEvicted);
     }

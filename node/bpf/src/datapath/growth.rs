@@ -42,7 +42,11 @@ impl Datapath {
         }
 
         let larger = crowded.iter().cloned().map(grow::create);
-        let larger = larger.collect::<Result<Vec<RawMap>, _>>()?;
+        let mut larger = larger.collect::<Result<Vec<RawMap>, _>>()?;
+        if let Some(names) = larger.iter().find(|map| map.spec == *NAMES) {
+            let counters = grow::create_by_service(&self.inspect().maps, &self.sizes, names)?;
+            larger.extend(counters);
+        }
         let load = |pins: &_| Programs::load(pins, &self.sizes, self.pods);
         let programs = self.pins.with_staged(&larger, load)?;
 
@@ -124,7 +128,18 @@ impl Datapath {
             }
         }
 
+        let kernel = self.inspect();
+        let names = RawMap::open(&self.pins, &NAMES)?;
+        let counters = grow::create_by_service(&kernel.maps, &self.sizes, &names)?;
+        for map in &counters {
+            grow::install(&self.pins, &kernel.maps, map)?;
+        }
+
         let programs = Programs::load(&self.pins, &self.sizes, self.pods)?;
+        // The former programs have gone on counting during the load.
+        for map in &counters {
+            grow::copy_counters(&kernel.maps, map);
+        }
         self.switch(state, programs, State::reload)?;
 
         let took_ms = start.elapsed().as_millis();

@@ -1,12 +1,13 @@
 //! Records the sequences of ids for the next daemon, and deletes the counters of ids that have
 //! ended (ADR 366).
 
-use skep_abi::{FLOODS, NAME_POLICY, NAME_SERVICE, NAMES, Name, ROUND_ROBIN, SVC_STATS};
+use skep_abi::{NAME_POLICY, NAME_SERVICE, NAMES, Name};
 
 use crate::datapath::Datapath;
 use crate::error::Error;
 use crate::inspect::Inspector;
 use crate::inspect::ids::last_id_key;
+use crate::loader::grow::BY_SERVICE;
 
 impl Datapath {
     /// Deletes the counters of deleted Services. They are deleted with their Service too, but
@@ -16,7 +17,7 @@ impl Datapath {
     /// A map cannot be read or written.
     pub fn sweep_deleted_services(&self) -> Result<(), Error> {
         let kernel = self.inspect();
-        for spec in [&*SVC_STATS, &*ROUND_ROBIN, &*FLOODS] {
+        for spec in &BY_SERVICE {
             let map = kernel.maps.raw(spec);
             let mut ids = Vec::new();
             map.visit(|key, _| ids.extend(key.first_chunk().copied().map(u32::from_ne_bytes)))?;

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::{Mutex, RwLock};
 use skep_abi::{
-    ABI_VERSION, AFFINITY, CONFIG, CONNTRACK, CT_COUNTS, Config, ConfigFlags, CtCounts, CtSeed,
-    FRAGMENTS, FRAGMENTS_QUEUED_MAX, Ip, LRU_SLOTS, LruMap, OVERLAY_VNI, SESSIONS, UDP_ORIGIN,
-    WRITES,
+    ABI_VERSION, AFFINITY, CONFIG, CONNECTIONS, CONNTRACK, CT_COUNTS, Config, ConfigFlags,
+    CtCounts, CtSeed, FRAGMENTS, FRAGMENTS_QUEUED_MAX, Ip, LRU_SLOTS, LruMap, OVERLAY_VNI,
+    SESSIONS, UDP_ORIGIN, WRITES,
 };
 
 use crate::datapath::remote::encode_cidrs;
@@ -197,6 +197,7 @@ fn write_config(
         | ConfigFlags::TUNNEL_BYPASS.when(options.tunnel_bypass)
         | ConfigFlags::METERED.when(options.traffic_accounting)
         | ConfigFlags::MASQUERADE.when(options.masquerade);
+    let ct_rows = MappedRows::open(&inspector.pins, &CONNTRACK, false)?.len();
     let config = Config {
         netns_cookie: probe::netns_cookie()?,
         flags,
@@ -229,7 +230,7 @@ fn write_config(
             current.snat_addrs_len
         },
         route_mtu_min: current.route_mtu_min,
-        ct_rows: MappedRows::open(&inspector.pins, &CONNTRACK, false)?.len(),
+        ct_rows,
         ct_timeouts: options.timeouts.0,
         // Another CNI's pods are no endpoints, so all sockets are translated.
         pods_cgroup: if options.foreign_pods {
@@ -243,6 +244,8 @@ fn write_config(
         pad: 0,
         paused_until: 0,
         lru_slots: plan_lru_slots(inspector)?,
+        ct_capacity: ct_rows,
+        end_pad: 0,
     };
 
     inspector.maps[CONFIG].put(&0, &config)?;
@@ -266,6 +269,7 @@ fn plan_lru_slots(inspector: &Inspector) -> Result<[[u32; 2]; LruMap::COUNT], Er
         maps[UDP_ORIGIN].capacity()?,
         maps[FRAGMENTS].capacity()?,
         FRAGMENTS_QUEUED_MAX,
+        maps[CONNECTIONS].capacity()?,
     ];
     // A map that an upgrade has kept may be larger than the settings say.
     let total: u64 = capacities.into_iter().map(u64::from).sum();

@@ -1,16 +1,18 @@
 //! Growth of full maps.
 //!
-//! Only maps that the daemon alone writes can grow, because the copy must be complete.
+//! Only maps that the daemon alone writes can grow, because the copy must be complete. The
+//! exception is [`BY_SERVICE`], whose counters may lose what programs add during the switch.
 
 use std::os::fd::AsFd as _;
 
-use skep_abi::{MAPS, MapSpec};
+use skep_abi::{FLOODS, MAPS, Map as _, MapSpec, ROUND_ROBIN, SVC_STATS};
 use skep_tables::Full;
 
 use crate::error::{Context as _, Error};
 use crate::kernel::pin::Pins;
 use crate::kernel::raw_map::RawMap;
 use crate::loader::layout::create_map;
+use crate::loader::options::Sizes;
 use crate::maps::Maps;
 
 /// The size of the keys and values of an eBPF map that grows on demand. The limits for Services and
@@ -18,6 +20,10 @@ use crate::maps::Maps;
 /// retried; the kernel keeps its current tables.
 #[doc(alias = "limit")]
 const MAP_BYTES_MAX: u32 = 1 << 30;
+
+/// The maps to which programs add an entry for each Service. They are as large as `NAMES`, so that
+/// every Service finds room (ADR 407).
+pub(crate) const BY_SERVICE: [MapSpec; 3] = [SVC_STATS::SPEC, ROUND_ROBIN::SPEC, FLOODS::SPEC];
 
 /// Creates a copy of the map with a larger size, and pins it in its place. Nobody may
 /// write to the old map meanwhile. Entries keep their index, so that programs may use old and new
@@ -51,10 +57,39 @@ pub(crate) fn create(full: Full) -> Result<RawMap, Error> {
     Ok(RawMap::new(create_map(spec, entries).context(what)?, spec))
 }
 
+/// Creates the empty successors of the maps in [`BY_SERVICE`] that are smaller than `names`.
+pub(crate) fn create_by_service(
+    maps: &Maps,
+    sizes: &Sizes,
+    names: &RawMap,
+) -> Result<Vec<RawMap>, Error> {
+    let entries = names.capacity()?;
+    let mut larger = Vec::new();
+    for spec in &BY_SERVICE {
+        if sizes.explicit(spec).is_none() && maps.raw(spec).capacity()? < entries {
+            let what = || format!("resize map {} to {entries} entries", spec.name);
+            larger.push(RawMap::new(create_map(spec, entries).context(what)?, spec));
+        }
+    }
+    Ok(larger)
+}
+
 /// Copies a map into its successor, and pins that in its place.
 pub(crate) fn install(pins: &Pins, maps: &Maps, larger: &RawMap) -> Result<(), Error> {
-    maps.raw(&larger.spec).copy_to(larger)?;
+    if BY_SERVICE.contains(&larger.spec) {
+        copy_counters(maps, larger);
+    } else {
+        maps.raw(&larger.spec).copy_to(larger)?;
+    }
     pins.replace_map(&larger.spec, larger.as_fd())
+}
+
+/// Copies a map of [`BY_SERVICE`] into its successor. A failure must not keep Services from being
+/// written, so it is only logged.
+pub(crate) fn copy_counters(maps: &Maps, larger: &RawMap) {
+    if let Err(error) = maps.raw(&larger.spec).copy_to(larger) {
+        tracing::warn!(%error, "failed to copy counters to a resized map; they start at 0");
+    }
 }
 
 /// The declaration and the new size of a full map, if it can grow.

@@ -7,13 +7,14 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use skep_abi::{
-    AFFINITY, BACKENDS, CONNTRACK, CT_BUCKETS, CT_TICK_BITS, CtBucket, CtState, CtTimeouts,
-    DOMAINS, FRAGMENTS, FRAGMENTS_QUEUED_MAX, IPCACHE, LRU_SLOTS, MAPS, MapKind, MapSpec, NAMES,
-    SESSIONS, SVC, UDP_ORIGIN,
+    AFFINITY, BACKENDS, CONNECTIONS, CONNTRACK, CT_BUCKETS, CT_TICK_BITS, CtBucket, CtState,
+    CtTimeouts, DOMAINS, FRAGMENTS, FRAGMENTS_QUEUED_MAX, IPCACHE, LRU_SLOTS, MAPS, MapKind,
+    MapSpec, NAMES, SESSIONS, SVC, UDP_ORIGIN,
 };
 
 use crate::kernel::pin::is_fixed;
 use crate::loader::chaining::Chaining;
+use crate::loader::grow::BY_SERVICE;
 use crate::loader::xdp_mode::{XDP_DRIVERS, Xdp};
 
 /// The default of [`Options::flood_threshold`]: the largest backlog that Linux gives a listener
@@ -293,13 +294,15 @@ impl Sizes {
         }
     }
 
+    /// The size that the user has set for a map.
+    pub(crate) fn explicit(&self, spec: &MapSpec) -> Option<u32> {
+        let mut sizes = MAPS.iter().zip(self.by_name.0);
+        sizes.find_map(|(map, size)| (map == spec && size > 0).then_some(size))
+    }
+
     /// Size for a new map.
     pub(crate) fn of(&self, spec: &MapSpec) -> u32 {
-        if let Some((_, size)) = MAPS
-            .iter()
-            .zip(self.by_name.0)
-            .find(|(map, size)| *map == spec && *size > 0)
-        {
+        if let Some(size) = self.explicit(spec) {
             return size;
         }
 
@@ -313,10 +316,13 @@ impl Sizes {
             name if [AFFINITY.name, SESSIONS.name, UDP_ORIGIN.name].contains(&name) => {
                 spec.entries * self.connections.div_ceil(CONNTRACK.entries)
             }
-            name if name == LRU_SLOTS.name => [*AFFINITY, *SESSIONS, *UDP_ORIGIN, *FRAGMENTS]
-                .iter()
-                .map(|map| self.of(map))
-                .fold(FRAGMENTS_QUEUED_MAX, u32::saturating_add),
+            name if name == LRU_SLOTS.name => {
+                [*AFFINITY, *SESSIONS, *UDP_ORIGIN, *FRAGMENTS, *CONNECTIONS]
+                    .iter()
+                    .map(|map| self.of(map))
+                    .fold(FRAGMENTS_QUEUED_MAX, u32::saturating_add)
+            }
+            _ if BY_SERVICE.contains(spec) => self.of(&NAMES),
             name if name == IPCACHE.name => self.prefixes,
             _ => spec.entries,
         }

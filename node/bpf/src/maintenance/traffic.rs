@@ -101,6 +101,7 @@ impl TrafficMeter {
             .into_iter()
             .map(|(key, it)| (key, [it.sent, it.received]))
             .collect();
+        let is_crowded = ended.len() > table.capacity()? as usize / 4;
         for key in ended.keys() {
             self.accounts.entry(*key).or_default();
         }
@@ -132,18 +133,45 @@ impl TrafficMeter {
             open.push(socket);
         }
 
+        let mut added = Vec::from_iter(
+            self.accounts
+                .iter_mut()
+                .map(|(key, account)| (*key, account.settle(now))),
+        );
+        // Programs limit only the rate of new entries, so a client that keeps its entries busy
+        // would fill the map over time.
+        if is_crowded && let Err(error) = self.drain(table, &mut added) {
+            tracing::warn!(%error, "failed to empty the traffic map; new pairs may not be counted");
+        }
+
         // The first reading has the bytes from before this daemon started.
         let has_baseline = std::mem::replace(&mut self.has_baseline, true);
-        let added = self
-            .accounts
-            .iter_mut()
-            .map(|(key, account)| (*key, account.settle(now)));
-        let added = added
-            .filter(|(_, bytes)| has_baseline && *bytes != TrafficBytes::default())
-            .collect();
+        added.retain(|(_, bytes)| has_baseline && *bytes != TrafficBytes::default());
         self.accounts
             .retain(|_, account| account.ended.is_some() || account.reported != [0; 2]);
         Ok(TrafficReading { added, open })
+    }
+
+    /// Deletes the entries of the last reading, and adds the bytes that they have gained since.
+    fn drain(
+        &mut self,
+        table: &Table<TrafficKey, TrafficBytes>,
+        added: &mut [(TrafficKey, TrafficBytes)],
+    ) -> Result<(), Error> {
+        for (key, bytes) in added {
+            let (Some(account), Some(entry)) = (self.accounts.get_mut(key), table.get(key)?) else {
+                continue;
+            };
+            table.delete(key)?;
+
+            let removed = [entry.sent, entry.received];
+            let [sent, received] = minus(removed, account.reported);
+            bytes.sent += sent;
+            bytes.received += received;
+            account.ended = None;
+            account.reported = minus(account.reported, removed);
+        }
+        Ok(())
     }
 
     fn remove_idle(

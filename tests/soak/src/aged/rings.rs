@@ -48,11 +48,13 @@ impl Node<'_> {
             }
         };
         let overflows = |ring| {
+            // One sender can fill only half of the buffer of flow events.
+            let full = if ring == "FLOW_EVENTS" { 0.5 } else { 0.998 };
             let is_full = self
                 .kernel()?
                 .buffer_pressure()?
                 .iter()
-                .any(|(name, used)| *name == ring && *used > 0.998);
+                .any(|(name, used)| *name == ring && *used > full);
             hooked(self.name, || host.enter(load)).map(|()| is_full)
         };
         let daemon = Pid::from_raw(self.run.fleet().node_pid(self.name)?);

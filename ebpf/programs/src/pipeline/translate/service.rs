@@ -33,6 +33,7 @@ use crate::pipeline::classify;
 use crate::pipeline::track::{self, Opener};
 use crate::step::{Step, Stop, pass_if};
 use crate::table::address::{find_egress, is_host_local, is_pod_ip, remote_flags};
+use crate::table::backend::admit_backend;
 use crate::table::conntrack::retire_connection;
 use crate::table::inherited::is_inherited;
 use crate::table::service::{Services, has_local_server};
@@ -423,6 +424,7 @@ fn set_backend(cx: &mut Context) {
     let flags = cx.query.frontend.flags;
     if flags.contains(SvcFlags::LEAST_CONNECTIONS) && cx.ip.proto == PROTO_TCP {
         cx.new.status.flags |= CtStatusFlags::COUNTED;
+        admit_backend(&cx.query);
     }
 
     let entry = &mut cx.conn.entry;
