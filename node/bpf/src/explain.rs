@@ -55,6 +55,9 @@ pub struct ExplainContext {
     pub netns: HashMap<IpAddr, PathBuf>,
     /// Names of the policies that select a local pod: for ingress (`true`), or for egress.
     pub policies: Option<Box<dyn Fn(IpAddr, bool) -> Vec<String> + Send + Sync>>,
+    /// Whether test runs get a small, empty connection table instead of a copy. They still show a
+    /// share that is used up, but neither a lack of source ports nor a client's sessions.
+    pub omits_connections: bool,
 }
 
 /// The answer.
@@ -173,7 +176,7 @@ impl<'a> Explainer<'a> {
         let tables = MappedRows::open(&kernel.pins, &MAGLEV, false)?;
         Ok(Self {
             kernel,
-            trial: Trial::open(kernel)?,
+            trial: Trial::open(kernel, around.omits_connections)?,
             rows,
             tables,
             config,

@@ -423,7 +423,7 @@ impl InspectService {
                     destination: text("destination"),
                     without_socket: text("without_socket") == "true",
                 };
-                json(&self.explain(request).await?)
+                json(&self.explain(request, false).await?)
             }
             "resolver" | "resolve" | "http-route" => {
                 let network = self.network.as_ref().and_then(Weak::upgrade);
@@ -458,11 +458,18 @@ impl InspectService {
         })
     }
 
-    /// Explains what would happen to a connection.
-    async fn explain(&self, request: v1::ExplainRequest) -> Result<v1::Explanation, Status> {
+    /// Explains what would happen to a connection. See [`ExplainContext::omits_connections`].
+    pub(crate) async fn explain(
+        &self,
+        request: v1::ExplainRequest,
+        omits_connections: bool,
+    ) -> Result<v1::Explanation, Status> {
         let datapath = self.datapath()?;
         let verifiers = self.verifiers.clone();
-        let mut context = ExplainContext::default();
+        let mut context = ExplainContext {
+            omits_connections,
+            ..ExplainContext::default()
+        };
         if let Some(network) = self.network.as_ref().and_then(Weak::upgrade) {
             let pods = network.attachments().await.into_iter();
             let addresses = pods.flat_map(|pod| {

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use skep_abi::{
     AFFINITY, Affinity, AffinityKey, CONFIG, CONNTRACK, CT_BUCKETS, CT_COUNTS, ConfigFlags,
-    Counter, CtBucket, CtRow, CtSeed, InExplain, MAPS, METRICS, MapKind, MapSpec, Metric, Tuple,
-    XDP_DEVICES, XdpDevice,
+    Counter, CtBucket, CtRow, CtSeed, InExplain, LRU_SLOTS, MAPS, METRICS, MapKind, MapSpec,
+    Metric, SESSIONS, Tuple, XDP_DEVICES, XdpDevice,
 };
 use skep_logic::Position;
 
@@ -22,8 +22,8 @@ use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
 use crate::inspect::programs::xdp_context;
 use crate::kernel::mapped::MappedRows;
-use crate::kernel::pin::{Pins, TRIALS};
-use crate::kernel::raw_map::RawMap;
+use crate::kernel::pin::{Pins, TRIALS, is_fixed};
+use crate::kernel::raw_map::{RawMap, possible_cpus};
 use crate::kernel::sys;
 use crate::kernel::table::Table;
 use crate::loader::attach::{IN_DRIVER, find};
@@ -36,6 +36,11 @@ const PROGRAMS: [&str; 4] = ["pod_egress", "pod_ingress", "host_ingress", "host_
 
 /// It is loaded only on a node that uses it.
 pub(super) const XDP_PROGRAM: &str = "host_xdp";
+
+/// Entries of a private table that starts empty. An explanation adds only a few.
+const EMPTY_ENTRIES: u32 = 4_096;
+/// The same for each CPU, of which an LRU map sets 128 aside.
+const EMPTY_ENTRIES_PER_CPU: u32 = 256;
 
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 
@@ -63,20 +68,20 @@ pub(crate) struct Ran {
 }
 
 impl Trial {
-    /// Loads the programs.
+    /// Loads the programs. See [`crate::ExplainContext::omits_connections`].
     ///
     /// # Errors
     /// The kernel rejects a map or a program.
-    pub(crate) fn open(kernel: &Inspector) -> Result<Self, Error> {
+    pub(crate) fn open(kernel: &Inspector, omits_connections: bool) -> Result<Self, Error> {
         // The programs keep their maps, so the pins are only needed for loading.
         let dir = Dir::create(kernel.pins.dir())?;
         let pins = Pins::new(&dir.0);
         for spec in MAPS.iter().filter(|spec| spec.kind != MapKind::SkStorage) {
-            let map = for_trial(kernel, spec)?;
+            let map = for_trial(kernel, spec, omits_connections)?;
             sys::pin(map.as_fd(), &pins.map(spec))
                 .context(|| format!("pin a copy of map {}", spec.name))?;
         }
-        silence(&pins)?;
+        adapt_config(&pins)?;
         let xdp_devices = attached_xdp_devices(kernel)?;
         let is_needed = |name: &str| {
             PROGRAMS.contains(&name) || (name == XDP_PROGRAM && !xdp_devices.is_empty())
@@ -87,10 +92,7 @@ impl Trial {
             Pods::Own
         };
         let programs = Programs::load_some(&pins, pods, is_needed)?;
-        let cpus = aya::util::nr_cpus().map_err(|(path, source)| Error::Sys {
-            what: format!("read {path}"),
-            source,
-        })?;
+        let cpus = possible_cpus()?;
         let counts = MappedRows::open(&pins, &CT_COUNTS, false)?.get(0);
         Ok(Self {
             programs,
@@ -209,24 +211,49 @@ fn attached_xdp_devices(kernel: &Inspector) -> Result<BTreeMap<u32, XdpDevice>, 
 }
 
 /// The map that test runs use in place of one of the node.
-fn for_trial(kernel: &Inspector, spec: &MapSpec) -> Result<RawMap, Error> {
+fn for_trial(kernel: &Inspector, spec: &MapSpec, omits_connections: bool) -> Result<RawMap, Error> {
     if spec.in_explain == InExplain::Shared {
         return RawMap::open(&kernel.pins, spec);
     }
+
+    // Sessions refer to rows of the connection table.
+    let is_omitted = omits_connections && [*CONNTRACK, *CT_BUCKETS, *SESSIONS].contains(spec);
+    let is_copied = spec.in_explain == InExplain::Copied && !is_omitted;
     let original = kernel.maps.raw(spec);
-    let private =
-        create_map(spec, original.capacity()?).context(|| format!("copy map {}", spec.name))?;
+    let mut entries = original.capacity()?;
+    if !is_copied {
+        entries = entries.min(empty_size(spec)?);
+    }
+
+    let private = create_map(spec, entries).context(|| format!("copy map {}", spec.name))?;
     let private = RawMap::new(private, spec);
-    if spec.in_explain == InExplain::Copied {
+    if is_copied {
         original.copy_to(&private)?;
     }
     Ok(private)
 }
 
-/// Turns off debug lines and flow events in the copy of `CONFIG`.
-fn silence(pins: &Pins) -> Result<(), Error> {
+/// The largest size that a private map needs if it starts empty.
+fn empty_size(spec: &MapSpec) -> Result<u32, Error> {
+    Ok(match spec.kind {
+        _ if *spec == *CONNTRACK => EMPTY_ENTRIES,
+        _ if *spec == *CT_BUCKETS => CtBucket::count_for(EMPTY_ENTRIES),
+        _ if *spec == *LRU_SLOTS => 1,
+        MapKind::Hash | MapKind::PerCpuHash | MapKind::LruHash if !is_fixed(spec) => {
+            EMPTY_ENTRIES.max(EMPTY_ENTRIES_PER_CPU * possible_cpus()? as u32)
+        }
+        // The lengths of the other arrays are compiled into the programs.
+        _ => u32::MAX,
+    })
+}
+
+/// Adapts the copy of `CONFIG` to the private maps, and turns off debug lines and flow events.
+fn adapt_config(pins: &Pins) -> Result<(), Error> {
     let table = Table::open(pins, CONFIG)?;
     let mut config = table.get(&0)?.unwrap_or_default();
+    config.ct_rows = RawMap::open(pins, &CONNTRACK)?.capacity()?;
+    // Without slots, programs evict nothing.
+    config.lru_slots.fill([u32::MAX, 0]);
     config
         .flags
         .remove(ConfigFlags::DEBUG | ConfigFlags::WATCHED | ConfigFlags::FOLLOWED);

@@ -7,7 +7,6 @@ use tonic::Status;
 
 use super::scope::{HIDDEN, Scope, address};
 use crate::explain::split_protocol;
-use crate::status::internal;
 use crate::{InspectService, Query, v1};
 
 pub(super) async fn answer(
@@ -43,14 +42,13 @@ pub(super) async fn answer(
         )));
     }
 
-    let request = [
-        ("source", source),
-        ("destination", destination),
-        ("without_socket", without_socket),
-    ];
-    let request = Query::from(request.map(|(name, value)| (name.to_owned(), value)));
-    let full: v1::Explanation =
-        serde_json::from_str(&service.get("explain", request).await?).map_err(internal)?;
+    let request = v1::ExplainRequest {
+        source,
+        destination,
+        without_socket: without_socket == "true",
+    };
+    // A copy of the connection table would take some 50 MiB of the node.
+    let full = service.explain(request, true).await?;
 
     // The path to a foreign destination would reveal its existence and its ingress policy.
     if !is_own(&target) {

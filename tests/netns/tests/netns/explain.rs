@@ -132,7 +132,7 @@ impl Stage {
             cluster,
             around: ExplainContext {
                 netns,
-                policies: None,
+                ..ExplainContext::default()
             },
         }
     }
@@ -436,8 +436,9 @@ fn every_kind_of_service_does_what_the_explanation_says() {
 }
 
 #[test]
-fn the_same_through_the_tunnel() {
-    let stage = Stage::new(Vxlan);
+fn the_same_through_the_tunnel_and_without_a_copy_of_the_connections() {
+    let mut stage = Stage::new(Vxlan);
+    stage.around.omits_connections = true;
     stage.with_explainers(|explainers| drop(compare_all(&stage, explainers, |what| what == "far")));
 }
 

@@ -39,7 +39,7 @@ impl Stage {
             .collect();
         let around = ExplainContext {
             netns,
-            policies: None,
+            ..ExplainContext::default()
         };
         let web = spec(&[backend(world.pods[1].address, POD_PORT)]);
         let stage = Self { world, web, around };

@@ -392,7 +392,7 @@ fn explain_follows_the_socket_programs_for_a_sidecar_and_during_a_drain() {
         netns: pods
             .map(|it| (it.address.into(), it.netns.path()))
             .collect(),
-        policies: None,
+        ..ExplainContext::default()
     };
     let explain = |pod: usize| {
         let question = Question {

@@ -63,7 +63,7 @@ fn the_explanation_is_what_connections_do() {
             .iter()
             .map(|pod| (pod.address.into(), pod.netns.path()))
             .collect(),
-        policies: None,
+        ..ExplainContext::default()
     };
     for (what, spec) in cases {
         stage.set_policy("x", "policy", &spec);

@@ -40,7 +40,7 @@ fn decision(stage: &mut Stage) -> (bool, String) {
     let inspector = stage.world.datapath().inspect();
     let around = ExplainContext {
         netns,
-        policies: None,
+        ..ExplainContext::default()
     };
     let explain = || {
         Explainer::open(&inspector, &around)
