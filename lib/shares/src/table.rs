@@ -380,6 +380,46 @@ shares! {
             test: "a_scan_does_not_displace_the_flows_of_others",
             maps: &["RECENT"],
         }
+
+        /// The same for outside clients. Beyond a shared rate, the Service or address that they
+        /// call has a small one of its own.
+        OUTSIDE_FLOW_HISTORY by Service in "ebpf/programs/src/table/rate.rs": Custom {
+            test: "the_outside_clients_of_a_service_leave_the_history_to_those_of_another",
+            maps: &[],
+        }
+
+        /// The second half of the buffer of flow events, by sending pod or node, or else by
+        /// receiver. Further events are counted as `flow_event_lost`.
+        FLOW_EVENTS by Pod in "ebpf/programs/src/table/rate.rs": Custom {
+            test: "a_sender_leaves_room_for_the_flow_events_of_another",
+            maps: &["FLOW_EVENTS"],
+        }
+
+        /// New pairs in traffic accounting. Beyond a shared rate, a local pod's namespace is
+        /// charged, and otherwise the receiver. Further ones are counted as `traffic_not_kept`.
+        TRAFFIC_PAIRS by Namespace in "ebpf/programs/src/table/rate.rs": Custom {
+            test: "the_pairs_of_a_namespace_leave_traffic_accounting_to_another",
+            maps: &["TRAFFIC"],
+        }
+
+        /// The connection counts of backends, for least connections. The largest owner loses one.
+        BACKEND_COUNTS by Namespace in "ebpf/programs/src/table/backend.rs": Custom {
+            test: "the_backends_of_a_namespace_evict_no_connection_count_of_another",
+            maps: &["CONNECTIONS"],
+        }
+
+        /// Stats, round-robin positions and flood states. Their maps grow with the Services, so
+        /// each one that is served has room.
+        SERVICE_COUNTERS by Service in "node/bpf/src/loader/grow.rs": Custom {
+            test: "the_maps_by_service_have_room_for_every_service",
+            maps: &["FLOODS", "ROUND_ROBIN", "SVC_STATS"],
+        }
+
+        /// Hit counters, which are added together with their rules. The largest owner loses some.
+        RULE_COUNTERS by Namespace in "node/bpf/src/datapath/policy/hits.rs": Custom {
+            test: "the_rules_of_a_namespace_leave_hit_counters_to_another",
+            maps: &["POLICY_HITS"],
+        }
     }
 
     "An ingress proxy" {

@@ -35,16 +35,6 @@ const UNSHARED_MAPS: &[(&str, &str)] = &[
     ("AYA_LOGS", "only for an administrator's debugging"),
     ("PACKETS", "only for an administrator's capture"),
 ];
-/// The maps that one owner can still fill for all. Nothing may be added here.
-const MAPS_WITHOUT_OWNER: [&str; 7] = [
-    "CONNECTIONS",
-    "FLOODS",
-    "FLOW_EVENTS",
-    "POLICY_HITS",
-    "ROUND_ROBIN",
-    "SVC_STATS",
-    "TRAFFIC",
-];
 
 #[tokio::test]
 async fn each_share_serves_a_second_owner_while_the_first_has_filled_its_own() {
@@ -85,7 +75,6 @@ fn each_file_that_divides_a_resource_has_a_row() {
 #[test]
 fn each_map_that_programs_fill_has_a_row() {
     let mut listed = Vec::from_iter(UNSHARED_MAPS.iter().map(|(name, _why)| *name));
-    listed.extend(MAPS_WITHOUT_OWNER);
     for share in ALL {
         if let Rule::Custom(custom) = share.rule {
             listed.extend(custom.maps);

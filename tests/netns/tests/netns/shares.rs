@@ -1,12 +1,14 @@
 //! One owner fills its share of a table, and another is still served (ADR 407).
 
+mod counters;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use serde_json::json;
-use skep_abi::{Metric, POLICY_STATE, PolicyEpoch};
-use skep_bpf::Options;
+use skep_abi::{Metric, POLICY_STATE, PROTO_TCP, PolicyEpoch};
+use skep_bpf::{ExplainContext, Explainer, Options, Question, Verdict};
 use skep_netmodel::{Backend, Change, ObjectName, Protocol, ServiceSpec};
 use skep_netns::{
     Cluster, Crafted, Member, MemberPod, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, backend, call,
@@ -100,7 +102,8 @@ fn fill(node: &Member, handshake: impl Fn(u16) -> [Crafted; 3] + Sync) {
         }
         false
     };
-    let count = || node.netns.enter(|| (1..=ROWS).filter(is_refused).count());
+    let rows = kernel.connection_counts().unwrap().rows as u16;
+    let count = || node.netns.enter(|| (1..=rows).filter(is_refused).count());
     let (refused, counted) = moved(node, Metric::DropTableFull, count);
     assert_ne!(counted, 0);
     assert_eq!(refused.unwrap() as u64, counted);
@@ -184,6 +187,46 @@ fn owners_that_fill_the_connection_table_together_leave_its_reserve_to_others() 
     for connection in opened {
         there_and_back(&mut connection.unwrap().2, 1_000);
     }
+}
+
+#[test]
+fn an_explanation_without_connections_shows_a_share_that_is_used_up() {
+    // The table is twice as large as that of the test runs.
+    let cluster = cluster(1, &["greedy", "modest", "server"], |options| {
+        options.sizes.connections = 8_192;
+    });
+    let node = &cluster.nodes[0];
+    let [greedy, modest, server] = [0, 1, 2].map(|pod| cluster.pod(0, pod));
+    let address = server.addresses[0];
+    set_policy(node, json!({"ingress": [{}]}));
+    fill(node, |port| {
+        [
+            Crafted::from_pod(greedy, port, (address, POD_PORT), "S"),
+            Crafted::from_pod(server, POD_PORT, (greedy.addresses[0], port), "SA"),
+            Crafted::from_pod(greedy, port, (address, POD_PORT), "A"),
+        ]
+    });
+
+    let around = ExplainContext {
+        omits_connections: true,
+        ..ExplainContext::default()
+    };
+    let kernel = node.datapath().inspect();
+    let explain = || {
+        let explainer = Explainer::open(&kernel, &around).unwrap();
+        [greedy, modest].map(|client| {
+            let question = Question {
+                source: Some(client.addresses[0]),
+                destination: address,
+                port: POD_PORT,
+                proto: PROTO_TCP,
+                has_socket: false,
+            };
+            explainer.explain(&question).unwrap().outcome.verdict
+        })
+    };
+    let verdicts = node.netns.enter(explain).unwrap();
+    assert_eq!(verdicts, [Verdict::Dropped, Verdict::Forwarded]);
 }
 
 /// Sends a datagram to the host outside from each of these ports, until some find no source port.
