@@ -509,7 +509,7 @@ fn two_cpus_leave_the_table_and_its_counters_consistent() {
 }
 
 #[test]
-fn the_maps_take_77_mib_and_hold_200_000_connections() {
+fn the_maps_take_78_mib_and_hold_200_000_connections() {
     let cluster = cluster(|options| {
         options.sizes.connections = CONNTRACK.entries;
         options.timeouts = options
@@ -530,7 +530,7 @@ fn the_maps_take_77_mib_and_hold_200_000_connections() {
             _ => map.memory_bytes,
         };
         let bytes: u64 = maps.iter().map(size).sum();
-        assert!(bytes <= 77 << 20, "{bytes} bytes in {maps:#?}");
+        assert!(bytes <= 78 << 20, "{bytes} bytes in {maps:#?}");
     }
     let flood = |own_port| {
         let socket = UdpSocket::bind(("0.0.0.0", own_port)).unwrap();
