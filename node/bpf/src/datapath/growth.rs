@@ -48,7 +48,8 @@ impl Datapath {
             larger.extend(counters);
         }
         let load = |pins: &_| Programs::load(pins, &self.sizes, self.pods);
-        let programs = self.pins.with_staged(&larger, load)?;
+        let staged = Vec::from_iter(larger.iter().map(|map| (map.spec, map.as_fd())));
+        let programs = self.pins.with_staged(&staged, load)?;
 
         let mut state = self.state();
         // These programs may use a map that has been replaced since.

@@ -44,7 +44,12 @@ impl Datapath {
                 .get(&key)?
                 .map(|recent| recent.count.saturating_add(1));
             // Only a new entry can evict another, so only new ones are limited.
-            if count.is_some() || self.reports.lock().may_add(packet.sender, event.time_ns) {
+            if count.is_some()
+                || self
+                    .reports
+                    .lock()
+                    .may_add(packet.sender, event.service, event.time_ns)
+            {
                 let recent = Recent {
                     time_ns: event.time_ns,
                     count: count.unwrap_or(1),

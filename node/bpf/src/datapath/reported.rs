@@ -14,6 +14,9 @@ use crate::inspect::waiting::Sender;
 #[doc(alias = "limit")]
 const WAITING_EVENTS_MAX: usize = 4_096;
 
+/// Entries a minute for each Service whose clients have used up what they share with others.
+const SERVICE_PER_MINUTE_MAX: u32 = 16;
+
 /// Shared with the reader of the events.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reports(Arc<Mutex<Reported>>);
@@ -25,6 +28,8 @@ pub(crate) struct Reported {
     pub(crate) lost: u64,
     /// The entries that each sender has added to the history in `minute`.
     added: HashMap<Sender, u32>,
+    /// The entries that each Service has added beyond those of the host or of other hosts.
+    added_by_service: HashMap<u32, u32>,
     minute: u64,
 }
 
@@ -52,14 +57,25 @@ impl Reported {
     }
 
     /// Keeps one sender from flushing the history.
-    pub(super) fn may_add(&mut self, sender: Sender, time_ns: u64) -> bool {
+    pub(super) fn may_add(&mut self, sender: Sender, service: u32, time_ns: u64) -> bool {
         let minute = Duration::from_nanos(time_ns).as_secs() / 60;
         if std::mem::replace(&mut self.minute, minute) != minute {
             self.added.clear();
+            self.added_by_service.clear();
         }
         let added = self.added.entry(sender).or_default();
         *added = added.saturating_add(1);
-        *added <= RECENT_PER_MINUTE_MAX
+        if *added <= RECENT_PER_MINUTE_MAX {
+            return true;
+        }
+        if matches!(sender, Sender::Namespace(_)) {
+            return false;
+        }
+
+        // These senders stand for the clients of all namespaces, so the receiver is charged.
+        let added = self.added_by_service.entry(service).or_default();
+        *added = added.saturating_add(1);
+        *added <= SERVICE_PER_MINUTE_MAX
     }
 }
 
@@ -88,11 +104,11 @@ mod tests {
             (WAITING_EVENTS_MAX, 4, 1)
         );
         assert_eq!(
-            (0..5_000).find(|_| !reported.may_add(Sender::Outside, 0)),
-            Some(RECENT_PER_MINUTE_MAX)
+            (0..5_000).find(|_| !reported.may_add(Sender::Outside, 1, 0)),
+            Some(RECENT_PER_MINUTE_MAX + SERVICE_PER_MINUTE_MAX)
         );
-        assert!(
-            reported.may_add(Sender::Host, 0) && reported.may_add(Sender::Outside, 60_000_000_000)
-        );
+        assert!(reported.may_add(Sender::Outside, 2, 0));
+        assert!(reported.may_add(Sender::Host, 1, 0));
+        assert!(reported.may_add(Sender::Outside, 1, 60_000_000_000));
     }
 }

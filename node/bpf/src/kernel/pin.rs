@@ -13,7 +13,6 @@ use skep_abi::MapSpec;
 use crate::error::{Context as _, Error};
 use crate::kernel::clsact::Clsact;
 use crate::kernel::probe::is_bpffs;
-use crate::kernel::raw_map::RawMap;
 use crate::kernel::sys;
 
 const BPFFS: &str = "/sys/fs/bpf";
@@ -55,21 +54,20 @@ impl Pins {
     /// Runs `load` with pins in which `maps` stand in for the maps that they will replace.
     pub(crate) fn with_staged<T>(
         &self,
-        maps: &[RawMap],
+        maps: &[(MapSpec, BorrowedFd<'_>)],
         load: impl FnOnce(&Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let staged = Self {
-            staged: maps.iter().map(|map| map.spec.name).collect(),
+            staged: maps.iter().map(|(spec, _)| spec.name).collect(),
             ..self.clone()
         };
         let unpin = || {
-            for map in maps {
-                let _absent = fs::remove_file(staged.map(&map.spec));
+            for (spec, _) in maps {
+                let _absent = fs::remove_file(staged.map(spec));
             }
         };
-        let pin = |map: &RawMap| {
-            sys::pin(map.as_fd(), &staged.map(&map.spec))
-                .context(|| format!("pin map {}", map.spec.name))
+        let pin = |(spec, map): &(MapSpec, BorrowedFd<'_>)| {
+            sys::pin(*map, &staged.map(spec)).context(|| format!("pin map {}", spec.name))
         };
 
         // A daemon that was killed may have left pins.
