@@ -37,6 +37,12 @@ pub fn coarse_ns() -> u64 {
     unsafe { bpf_ktime_get_coarse_ns() }
 }
 
+/// The same, in ticks of the connection table.
+#[inline(always)]
+pub fn now() -> u32 {
+    (coarse_ns() >> skep_abi::CT_TICK_BITS) as u32
+}
+
 /// The kernel's timer ticks, of 1 to 10 ms. Reading them needs no call.
 #[inline(always)]
 pub fn jiffies() -> u64 {

@@ -75,6 +75,12 @@ pub fn config() -> Option<&'static Config> {
     CONFIG.get(0)
 }
 
+/// The node's secret, so that no tenant can choose values with the same hash as those of another.
+#[inline(always)]
+pub fn seed() -> u32 {
+    POLICY_STATE.get(0).map_or(0, |state| state.seed)
+}
+
 /// Whether one of these flags is set.
 #[inline(always)]
 pub fn is_on(flags: skep_abi::ConfigFlags) -> bool {

@@ -10,11 +10,12 @@ use skep_global::global;
 use skep_logic::{ETH_LEN, Packet as _, copy};
 
 use crate::context::{Context, Destination, MAINTENANCE_ROW};
+use crate::kernel::now;
 use crate::kernel::skb::Skb;
 use crate::pipeline::track::{self, Evict};
 use crate::step::encode;
 use crate::table::address::{find_endpoint, is_node, remote_flags};
-use crate::table::conntrack::{collect_row, find_connection, generation, now, release_by_address};
+use crate::table::conntrack::{collect_row, find_connection, generation, release_by_address};
 
 /// Removes garbage from a range of rows. New connections do the same where they look for a row, so
 /// the table also works without this.

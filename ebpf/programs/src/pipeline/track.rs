@@ -14,6 +14,7 @@ use skep_logic::{
 };
 
 use crate::context::{Context, Destination, PortPolicy};
+use crate::kernel::now;
 use crate::kernel::packet::AnyPacket;
 use crate::maps::count;
 use crate::observe::traffic::choose_metering;
@@ -22,7 +23,7 @@ use crate::table::address::remote_flags;
 use crate::table::backend::{answered, attempted};
 use crate::table::conntrack::{
     Added, abandon, claim, commit, find_connection, find_connection_inline, may_be_tracked,
-    note_segment, now, reserve, update_connection,
+    note_segment, reserve, update_connection,
 };
 use crate::table::datagram::trace_datagram;
 use crate::table::handover::take_over;

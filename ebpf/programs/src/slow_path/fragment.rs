@@ -16,11 +16,10 @@ use crate::context::Context;
 use crate::kernel::coarse_ns;
 use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::skb::{Skb, bounded, mark};
-use crate::maps::{FRAGMENTS, SealedMap as _};
+use crate::maps::{FRAGMENTS, SealedMap as _, seed};
 use crate::scratch::{FRAGMENT_LEN_MAX, QueuedFragment, scratch};
 use crate::step::{Step, Stop, drop_if};
 use crate::table::address::remote_flags;
-use crate::table::backend::seed;
 use crate::table::lru::{Owned, new_claim, rank, take_slot};
 
 const QUEUED_MAX: usize = FRAGMENTS_QUEUED_MAX as usize;

@@ -14,11 +14,10 @@ use skep_logic::{Malformed, Packet as _, Part};
 use crate::context::Context;
 use crate::kernel::packet::AnyPacket as _;
 use crate::kernel::skb::{Skb, bounded, redirect};
-use crate::maps::WAITING;
+use crate::maps::{WAITING, seed};
 use crate::observe::event::note_decision;
 use crate::scratch::scratch;
 use crate::step::{Step, Stop, drop_if};
-use crate::table::backend::seed;
 
 const RATE_BITS: u32 = 14;
 /// Packets in a tick from the host or an external interface, for all Services.

@@ -5,9 +5,8 @@ use skep_abi::{BackendKey, LruMap, last_used_row};
 use skep_global::global;
 use skep_logic::{Query, attempt_slot, copy, note_answer, note_attempt};
 
-use crate::kernel::{atomic_add, coarse_ns, random};
-use crate::maps::{ATTEMPTS, CONNECTIONS, LAST_USED, POLICY_STATE, ROUND_ROBIN, SUSPECTS};
-use crate::table::conntrack::now;
+use crate::kernel::{atomic_add, coarse_ns, now, random};
+use crate::maps::{ATTEMPTS, CONNECTIONS, LAST_USED, ROUND_ROBIN, SUSPECTS, seed};
 use crate::table::lru::{Owned, new_claim, rank, take_slot};
 
 /// How long a new entry of `CONNECTIONS` is needed without a connection, in seconds.
@@ -35,12 +34,6 @@ impl Owned for OpenConnections {
     fn rank(row: u32) -> u64 {
         rank_backend(row)
     }
-}
-
-/// The node's secret, so that no tenant can hide a backend behind one of its own in the same row.
-#[inline(always)]
-pub fn seed() -> u32 {
-    POLICY_STATE.get(0).map_or(0, |state| state.seed)
 }
 
 /// Records a SYN to a backend.

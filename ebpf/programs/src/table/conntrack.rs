@@ -6,7 +6,7 @@
 mod index;
 
 use skep_abi::{
-    BackendKey, CT_COUNTERS, CT_TICK_BITS, CtEntry, CtEntryFlags, CtKind, CtRow, CtState, CtStatus,
+    BackendKey, CT_COUNTERS, CtEntry, CtEntryFlags, CtKind, CtRow, CtState, CtStatus,
     CtStatusFlags, CtVerdict, CtWindows, Ip, Metric, PROTO_TCP, SegmentFlags, Tuple, ZONE_NODE,
     ZONE_RETIRED, is_outside, is_reserve,
 };
@@ -18,7 +18,7 @@ use skep_logic::{
 };
 
 use self::index::{add_tuple, remove_tuple};
-use crate::kernel::{atomic_add, coarse_ns, compare_and_swap, random};
+use crate::kernel::{atomic_add, compare_and_swap, random};
 use crate::maps::{CONNTRACK, CT_COUNTS, POLICY_STATE, config, count};
 use crate::table::backend::count_connection;
 use crate::table::flood::note_established;
@@ -159,12 +159,6 @@ impl Connection {
         release_row(self.entry.row, self.status.to_bits());
         self.clear();
     }
-}
-
-/// The current tick.
-#[inline(always)]
-pub fn now() -> u32 {
-    (coarse_ns() >> CT_TICK_BITS) as u32
 }
 
 /// The policy's generation. Read it before the tables that a verdict comes from.

@@ -6,8 +6,8 @@ use aya_ebpf::macros::btf_map;
 use skep_abi::{CtState, Tuple};
 use skep_global::global;
 
+use crate::kernel::now;
 use crate::maps::config;
-use crate::table::conntrack::now;
 
 const ROW_BITS: u32 = 14;
 /// A trace is renewed at most once in this many ticks.

@@ -6,10 +6,8 @@
 use skep_abi::{LRU_COUNTERS, LruClaim, LruMap, LruSlot, Metric};
 use skep_global::global;
 
-use crate::kernel::{atomic_add, compare_and_swap, random};
-use crate::maps::{LRU_OWNERS, LRU_SLOTS, config, count};
-use crate::table::backend::seed;
-use crate::table::conntrack::now;
+use crate::kernel::{atomic_add, compare_and_swap, now, random};
+use crate::maps::{LRU_OWNERS, LRU_SLOTS, config, count, seed};
 
 /// Slots that a new entry tries. With half of them needed, one in 65,000 finds no other.
 const PROBES: u32 = 16;

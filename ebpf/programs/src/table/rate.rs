@@ -8,9 +8,8 @@ use skep_abi::{
     RECENT_PER_MINUTE_MAX, RemoteFlags, TRAFFIC_PER_MINUTE_MAX,
 };
 
-use crate::maps::RECENT_RATES;
+use crate::maps::{RECENT_RATES, seed};
 use crate::table::address::remote_flags;
-use crate::table::backend::seed;
 use crate::table::policy::has_identity;
 
 /// New entries of the history in a minute, by pod or node.

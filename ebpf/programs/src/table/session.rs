@@ -5,9 +5,8 @@ use skep_abi::{CtEntry, CtRef, Ip, LruMap, Session, SessionKey, Tuple};
 use skep_global::global;
 use skep_logic::{Liveness, copy, join_session, liveness, session_liveness};
 
-use crate::kernel::atomic_add;
+use crate::kernel::{atomic_add, now};
 use crate::maps::{CONNTRACK, SESSIONS, config};
-use crate::table::conntrack::now;
 use crate::table::lru::{Owned, new_claim, rank, take_slot};
 
 struct Sessions;

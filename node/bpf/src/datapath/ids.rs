@@ -7,7 +7,7 @@ use crate::datapath::Datapath;
 use crate::error::Error;
 use crate::inspect::Inspector;
 use crate::inspect::ids::last_id_key;
-use crate::loader::grow::BY_SERVICE;
+use crate::loader::options::BY_SERVICE;
 
 impl Datapath {
     /// Deletes the counters of deleted Services. They are deleted with their Service too, but

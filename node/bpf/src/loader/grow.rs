@@ -5,14 +5,14 @@
 
 use std::os::fd::AsFd as _;
 
-use skep_abi::{FLOODS, MAPS, Map as _, MapSpec, ROUND_ROBIN, SVC_STATS};
+use skep_abi::{MAPS, MapSpec};
 use skep_tables::Full;
 
 use crate::error::{Context as _, Error};
 use crate::kernel::pin::Pins;
 use crate::kernel::raw_map::RawMap;
 use crate::loader::layout::create_map;
-use crate::loader::options::Sizes;
+use crate::loader::options::{BY_SERVICE, Sizes};
 use crate::maps::Maps;
 
 /// The size of the keys and values of an eBPF map that grows on demand. The limits for Services and
@@ -20,10 +20,6 @@ use crate::maps::Maps;
 /// retried; the kernel keeps its current tables.
 #[doc(alias = "limit")]
 const MAP_BYTES_MAX: u32 = 1 << 30;
-
-/// The maps to which programs add an entry for each Service. They are as large as `NAMES`, so that
-/// every Service finds room (ADR 407).
-pub(crate) const BY_SERVICE: [MapSpec; 3] = [SVC_STATS::SPEC, ROUND_ROBIN::SPEC, FLOODS::SPEC];
 
 /// Creates a copy of the map with a larger size, and pins it in its place. Nobody may
 /// write to the old map meanwhile. Entries keep their index, so that programs may use old and new

@@ -8,18 +8,21 @@ use std::time::Duration;
 
 use skep_abi::{
     AFFINITY, BACKENDS, CONNECTIONS, CONNTRACK, CT_BUCKETS, CT_TICK_BITS, CtBucket, CtState,
-    CtTimeouts, DOMAINS, FRAGMENTS, FRAGMENTS_QUEUED_MAX, IPCACHE, LRU_SLOTS, MAPS, MapKind,
-    MapSpec, NAMES, SESSIONS, SVC, UDP_ORIGIN,
+    CtTimeouts, DOMAINS, FLOODS, FRAGMENTS, FRAGMENTS_QUEUED_MAX, IPCACHE, LRU_SLOTS, MAPS,
+    Map as _, MapKind, MapSpec, NAMES, ROUND_ROBIN, SESSIONS, SVC, SVC_STATS, UDP_ORIGIN,
 };
 
 use crate::kernel::pin::is_fixed;
 use crate::loader::chaining::Chaining;
-use crate::loader::grow::BY_SERVICE;
 use crate::loader::xdp_mode::{XDP_DRIVERS, Xdp};
 
 /// The default of [`Options::flood_threshold`]: the largest backlog that Linux gives a listener
 /// by default, beyond which a backend would send cookies itself.
 pub const FLOOD_THRESHOLD: u32 = 4_096;
+
+/// The maps to which programs add an entry for each Service. They are as large as `NAMES`, so that
+/// every Service finds room (ADR 407).
+pub(crate) const BY_SERVICE: [MapSpec; 3] = [SVC_STATS::SPEC, ROUND_ROBIN::SPEC, FLOODS::SPEC];
 
 /// Settings of a node's datapath.
 #[derive(Clone, Debug)]

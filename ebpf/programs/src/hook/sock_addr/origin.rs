@@ -12,8 +12,8 @@ use skep_global::global;
 use skep_logic::{Call, History, copy};
 
 use crate::hook::sock_ops::now_us;
+use crate::kernel::now;
 use crate::maps::{SOCK_ORIGIN, SealedMap as _, UDP_ORIGIN};
-use crate::table::conntrack::now;
 use crate::table::lru::{Owned, new_claim, rank, take_slot};
 
 /// `TCP_ESTABLISHED`, which is also the state of a connected UDP socket.

@@ -9,7 +9,7 @@ use skep_abi::{
 use skep_global::global;
 
 use crate::context::Context;
-use crate::table::backend::seed;
+use crate::maps::seed;
 use crate::table::conntrack::has_room;
 use crate::table::policy::peer;
 

@@ -11,6 +11,7 @@ use skep_logic::{
 
 use super::rewrite::rewrite_packet;
 use crate::context::{Context, Destination, PortPolicy};
+use crate::kernel::now;
 use crate::kernel::packet::AnyPacket;
 use crate::kernel::skb::Skb;
 use crate::kernel::socket::{has_listener, is_connected};
@@ -22,7 +23,7 @@ use crate::step::{Step, drop_if};
 use crate::table::address::{
     find_egress, find_interface, is_host_local, is_secondary, remote_flags,
 };
-use crate::table::conntrack::{find_connection, generation, may_be_tracked, now};
+use crate::table::conntrack::{find_connection, generation, may_be_tracked};
 use crate::table::inherited::is_inherited;
 use crate::table::service::Services;
 
