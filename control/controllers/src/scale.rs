@@ -109,6 +109,7 @@ impl Resources {
 
     /// Writes the replicas of a scale. After a conflict it reads the scale again, as upstream's
     /// autoscaler does: a busy workload's status changes faster than its metrics can be read.
+    /// Zero is not written again, since the other change may be a reason to keep the pods.
     pub(crate) async fn set_replicas(
         &self,
         resource: &ApiResource,
@@ -120,7 +121,7 @@ impl Resources {
             scale.metadata.namespace.as_deref().unwrap_or_default(),
         );
         let name = scale.metadata.name.clone().unwrap_or_default();
-        let mut retries = 0..CONFLICT_RETRIES;
+        let mut retries = 0..if replicas == 0 { 0 } else { CONFLICT_RETRIES };
         loop {
             scale.spec.get_or_insert_default().replicas = Some(replicas);
             match api

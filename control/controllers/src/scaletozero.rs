@@ -3,6 +3,7 @@
 //! All state is in the Services' conditions and the workload's replicas, so another server can take
 //! over between any two writes.
 
+mod health;
 mod plan;
 mod poll;
 mod run;

@@ -49,7 +49,7 @@ pub const RUNS_CLIENTS: &str = "network.skep.io/runs-clients";
 /// The prefix of all these annotations.
 pub const PREFIX: &str = "service.skep.io/";
 /// All annotations that have an effect on a Service.
-pub const SERVICE_ANNOTATIONS: [&str; 15] = [
+pub const SERVICE_ANNOTATIONS: [&str; 16] = [
     AFFINITY_SCOPE,
     BACKUP,
     FORWARDING_MODE,
@@ -61,6 +61,7 @@ pub const SERVICE_ANNOTATIONS: [&str; 15] = [
     PORT_RANGES,
     PREFER,
     REMOVED_BACKENDS,
+    sleep::PAUSED,
     sleep::TARGET,
     SLOW_START,
     UDP_FLOWS,

@@ -20,6 +20,10 @@ pub const IDLE: &str = "service.skep.io/idle-seconds";
 pub const TARGET: &str = "service.skep.io/scale-target";
 /// Annotation of a Service: the seconds that a connection waits for a backend.
 pub const WAKE_TIMEOUT: &str = "service.skep.io/wake-timeout-seconds";
+/// Annotation of a Service: `true` keeps its workload from being scaled in either direction.
+pub const PAUSED: &str = "service.skep.io/scale-paused";
+/// All annotations for scaling to zero.
+pub const ANNOTATIONS: [&str; 4] = [IDLE, TARGET, WAKE_TIMEOUT, PAUSED];
 /// The path at which a node answers a posted list of `namespace/name` with an optional
 /// [`Activity`] for each.
 pub const ACTIVITY_PATH: &str = "/skep/net/activity";
@@ -59,6 +63,8 @@ pub struct Settings {
     pub idle_s: u32,
     /// [`WAKE_TIMEOUT`]
     pub wake_timeout_s: u32,
+    /// [`PAUSED`]
+    pub is_paused: bool,
 }
 
 /// What nodes do with a new connection. In all phases it waits if there is no backend.
@@ -83,7 +89,7 @@ pub struct State {
     pub phase: Phase,
     /// When the phase began.
     pub since: Timestamp,
-    /// The replicas before the controller scaled the workload to zero; 0 if it did not.
+    /// The replicas before the controller scaled the workload to zero, or before a pause; else 0.
     pub replicas: i32,
     /// When a node reported a waiting connection, until the controller has acted on it.
     pub wake_requested: Option<Timestamp>,
@@ -156,11 +162,8 @@ impl Settings {
     /// # Errors
     /// An annotation is invalid or missing, or the Service is of a kind that cannot wake.
     pub fn parse(service: &Service) -> Result<Option<Self>, Invalid> {
-        let is_used = |all: &&BTreeMap<String, String>| {
-            [IDLE, TARGET, WAKE_TIMEOUT]
-                .iter()
-                .any(|key| all.contains_key(*key))
-        };
+        let is_used =
+            |all: &&BTreeMap<String, String>| ANNOTATIONS.iter().any(|key| all.contains_key(*key));
         let Some(all) = service.metadata.annotations.as_ref().filter(is_used) else {
             return Ok(None);
         };
@@ -186,12 +189,17 @@ impl Settings {
             true => seconds(WAKE_TIMEOUT, WAKE_TIMEOUT_MAX_S)?,
             false => WAKE_TIMEOUT_DEFAULT_S,
         };
+        let is_paused = all.get(PAUSED).map_or(Ok(false), |text| {
+            let invalid = |_| Invalid::new(PAUSED, text, "must be true or false");
+            text.parse().map_err(invalid)
+        })?;
         match obstacle(service) {
             Some(detail) => Err(Invalid::new(IDLE, value(IDLE), detail)),
             None => Ok(Some(Self {
                 target,
                 idle_s,
                 wake_timeout_s,
+                is_paused,
             })),
         }
     }
@@ -319,14 +327,14 @@ impl State {
 }
 
 impl Sleep {
-    /// `None` if the Service does not scale to zero.
+    /// `None` if the Service does not scale to zero, or if that is paused.
     pub fn of(service: &Service) -> Option<Self> {
         let own = condition(service, ASLEEP)?;
         let Settings {
             idle_s,
             wake_timeout_s,
             ..
-        } = Settings::of(service)?;
+        } = Settings::of(service).filter(|settings| !settings.is_paused)?;
         let phase = Phase::of(own).map(|phase| {
             if phase == Phase::Waking {
                 Phase::Asleep
@@ -408,6 +416,11 @@ mod tests {
                 &json!({IDLE: "5", TARGET: "deployment/a", WAKE_TIMEOUT: "121"}),
                 &spec,
                 WAKE_TIMEOUT,
+            ),
+            (
+                &json!({IDLE: "5", TARGET: "deployment/a", PAUSED: "yes"}),
+                &spec,
+                PAUSED,
             ),
             (&valid, &json!({}), IDLE),
             (

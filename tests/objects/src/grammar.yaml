@@ -92,6 +92,7 @@ annotations:
       - {slow-start-seconds: <number>}
       - {port-ranges: <portranges>}
       - {idle-seconds: <number>, scale-target: deployment/<name>, wake-timeout-seconds: <number>}
+      - {idle-seconds: <number>, scale-target: deployment/<name>, scale-paused: "true"}
       # Nodes also get unknown annotations with this prefix.
       - {x: <any>}
       - {load-balancer-ips: <addresses>, load-balancer-sharing-key: <name>}

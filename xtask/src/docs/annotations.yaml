@@ -23,6 +23,7 @@
   text: "See [Scale to zero](../guides/networking/scale-to-zero.md)."
   names:
     service.skep.io/idle-seconds: ["Service", "How long the Service must be idle before its workload is scaled to zero, from 1 second to 30 days."]
+    service.skep.io/scale-paused: ["Service", "`true` stops the workload from being scaled to zero or woken."]
     service.skep.io/scale-target: ["Service", "The workload: `deployment/NAME`, `statefulset/NAME` or `RESOURCE.GROUP/NAME`."]
     service.skep.io/wake-timeout-seconds: ["Service", "How long a connection waits for a ready pod, from 1 to 120. The default is 60."]
 - title: Ingress and Gateway API

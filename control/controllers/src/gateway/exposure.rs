@@ -244,9 +244,7 @@ fn service(key: &Key, exposure: &Exposure, external: BTreeSet<String>) -> Servic
     let is_forwarding = !exposure.forwarded.is_empty();
     let mut annotations = exposure.annotations.clone();
     // These would be authorized with the controller's permissions.
-    annotations.retain(|key, _| {
-        ![sleep::IDLE, sleep::TARGET, sleep::WAKE_TIMEOUT].contains(&key.as_str())
-    });
+    annotations.retain(|key, _| !sleep::ANNOTATIONS.contains(&key.as_str()));
     annotations.extend(is_forwarding.then(|| (FORWARDS.to_owned(), "true".to_owned())));
     let keys = exposure
         .labels

@@ -9,6 +9,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
 use skep_balancing::sleep::{Phase, Settings, State};
 
+use super::health::Obstacle;
+
 /// The Services that name one workload as their scale target. With more, it is not scaled to zero,
 /// and they get an Event.
 #[doc(alias = "limit")]
@@ -26,6 +28,8 @@ pub(super) struct Observed {
     /// Not empty.
     pub(super) members: Vec<Member>,
     pub(super) replicas: Result<i32, Unreadable>,
+    /// What the workload's status says against a sleep.
+    pub(super) obstacle: Option<Obstacle>,
     /// What the nodes have said about exactly these members and states.
     pub(super) answer: Option<Answer>,
     pub(super) now: Timestamp,
@@ -39,6 +43,8 @@ pub(super) struct Member {
     /// Whether an endpoint is ready, and whether one is or may become so.
     pub(super) has_ready: bool,
     pub(super) has_pods: bool,
+    /// When the last of its pods became ready. `None` if one is not ready.
+    pub(super) ready_since: Option<Timestamp>,
 }
 
 pub(super) struct Unreadable {
@@ -73,6 +79,13 @@ pub(super) struct Plan {
 impl Observed {
     fn age_s(&self, since: Timestamp) -> i64 {
         self.now.as_second() - since.as_second()
+    }
+
+    fn obstacle(&self) -> Option<Obstacle> {
+        let mut members = self.members.iter();
+        let is_ready =
+            members.clone().all(|it| it.ready_since.is_some()) && members.any(|it| it.has_ready);
+        self.obstacle.or((!is_ready).then_some(Obstacle::Unready))
     }
 
     fn all_in(&self, phase: Phase) -> bool {
@@ -113,6 +126,16 @@ impl Member {
         self.state.phase == phase && self.state.wake_requested.is_none() && self.settings.is_some()
     }
 
+    fn is_paused(&self) -> bool {
+        self.settings.as_ref().is_some_and(|it| it.is_paused)
+    }
+
+    /// No client could use the workload before it was ready.
+    fn usable_since(&self) -> Timestamp {
+        let since = self.state.since;
+        self.ready_since.map_or(since, |ready| ready.max(since))
+    }
+
     fn idle_s(&self) -> i64 {
         self.settings
             .as_ref()
@@ -137,12 +160,41 @@ pub(super) fn plan(observed: &Observed) -> Plan {
     };
     match &observed.replicas {
         Err(error) => plan_unreadable(observed, error, same),
+        Ok(replicas) if observed.members.iter().any(Member::is_paused) => {
+            plan_paused(observed, *replicas)
+        }
         Ok(..=0) => plan_at_zero(observed, same),
         Ok(replicas) if observed.all_in(Phase::Awake) => plan_awake(observed, *replicas, same),
         Ok(replicas) if observed.all_in(Phase::Draining) => {
             plan_draining(observed, *replicas, same)
         }
         Ok(_) => plan_waking(observed, same),
+    }
+}
+
+/// Scales nothing, and records the replicas for the first wake after the pause.
+fn plan_paused(observed: &Observed, replicas: i32) -> Plan {
+    let phase = if replicas > 0 {
+        Phase::Awake
+    } else {
+        Phase::Asleep
+    };
+    let state = |member: &Member| {
+        let former = &member.state;
+        let replicas = if replicas > 0 {
+            replicas
+        } else {
+            former.replicas
+        };
+        let mut state = observed.enter(member, phase, replicas)?;
+        if former.phase == phase {
+            state.since = former.since;
+        }
+        Some(state)
+    };
+    Plan {
+        states: observed.members.iter().map(state).collect(),
+        ..Plan::default()
     }
 }
 
@@ -159,7 +211,7 @@ fn plan_awake(observed: &Observed, replicas: i32, same: Plan) -> Plan {
     let left_s = observed
         .members
         .iter()
-        .map(|it| it.idle_s() - observed.age_s(it.state.since))
+        .map(|it| it.idle_s() - observed.age_s(it.usable_since()))
         .max();
     let retry_s = observed
         .members
@@ -175,9 +227,19 @@ fn plan_awake(observed: &Observed, replicas: i32, same: Plan) -> Plan {
             asks_nodes: true,
             ..same
         },
-        Some(Answer::Idle) => Plan {
-            states: observed.enter_all(Phase::Draining, replicas),
-            ..same
+        Some(Answer::Idle) => match observed.obstacle() {
+            None => Plan {
+                states: observed.enter_all(Phase::Draining, replicas),
+                ..same
+            },
+            Some(obstacle) => {
+                let message = format!("Not scaling the workload to zero: {obstacle}");
+                Plan {
+                    warnings: observed.warn_all("WorkloadNotReady", &message),
+                    again_in_s: retry_s,
+                    ..same
+                }
+            }
         },
         Some(Answer::Busy(seconds)) => Plan {
             again_in_s: Some((*seconds).into()),
@@ -203,8 +265,9 @@ fn plan_draining(observed: &Observed, replicas: i32, same: Plan) -> Plan {
     let is_current = |it: &Member| {
         it.state.replicas == replicas && observed.age_s(it.state.since) < DRAIN_TIMEOUT_S
     };
-    let goes_on =
-        observed.members.len() <= WORKLOAD_SERVICES_MAX && observed.members.iter().all(is_current);
+    let goes_on = observed.members.len() <= WORKLOAD_SERVICES_MAX
+        && observed.members.iter().all(is_current)
+        && observed.obstacle().is_none();
     match observed.answer {
         None | Some(Answer::Behind) if goes_on => Plan {
             asks_nodes: true,

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
+use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::autoscaling::v1::Scale;
-use k8s_openapi::api::core::v1::{Node, ObjectReference, Service};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt as _;
 use kube::core::ApiResource;
@@ -14,13 +16,14 @@ use skep_netmodel::slice::{SERVICE_NAME, Slice};
 use skep_reconcile::{Options, Reconciler, Requeue};
 use skep_telemetry::{Component, Counter, Family, Labels, Sample, labels, write_metric};
 
-use super::plan::{self, Member, Observed, Plan, Unreadable};
+use super::health::Progress;
+use super::plan::{self, Answer, Member, Observed, Plan, Unreadable};
 use super::poll::{Poller, Question};
 use crate::context::{Context, normal, now, report, warning};
-use crate::endpointslice;
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, namespace};
 use crate::scale::{Resources, ScaleError};
+use crate::{endpointslice, pod};
 
 /// Connections wait meanwhile.
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
@@ -37,6 +40,9 @@ pub(crate) async fn run(context: Context) {
         }),
         slices: endpointslice::by_service(&slices),
         services: services.clone(),
+        deployments: Objects::namespaced(&context.informers),
+        stateful_sets: Objects::namespaced(&context.informers),
+        pods: Objects::namespaced(&context.informers),
         resources: Resources::new(context.client.clone()),
         poller: Arc::clone(&poller),
         recorder: context.recorder("scale-to-zero-controller"),
@@ -77,6 +83,9 @@ pub(crate) async fn run(context: Context) {
 
 struct Controller {
     services: Objects<Service>,
+    deployments: Objects<Deployment>,
+    stateful_sets: Objects<StatefulSet>,
+    pods: Objects<Pod>,
     by_workload: Index<Service>,
     slices: Index<EndpointSlice>,
     resources: Resources,
@@ -119,7 +128,7 @@ impl Reconciler for Controller {
             .filter_map(|service| self.member(service))
             .collect();
         members.sort_unstable_by(|a, b| a.service.metadata.name.cmp(&b.service.metadata.name));
-        let answer = self.poller.take(key, &question(&members));
+        let mut answer = self.poller.take(key, &question(&members));
         // A workload that sleeps costs no request.
         let Some(member) = members
             .iter()
@@ -139,10 +148,20 @@ impl Reconciler for Controller {
                 message: error.to_string(),
             }),
         };
+
+        let mut obstacle = None;
+        if let (Ok((_, scale)), Ok(replicas)) = (&scale, &replicas) {
+            match self.progress(&key.namespace, &member.state.target, scale) {
+                Some(progress) => obstacle = progress.obstacle(*replicas),
+                // The change that the informer lacks may be a new release.
+                None => answer = answer.map(|answer| answer.max(Answer::Behind)),
+            }
+        }
         Ok(Some((
             Observed {
                 members,
                 replicas,
+                obstacle,
                 answer,
                 now: now(),
             },
@@ -236,12 +255,48 @@ impl Controller {
             .get(&ObjectKey::of(service.as_ref()).to_string());
         let (has_ready, has_pods) = presence(&slices);
         Some(Member {
+            ready_since: self.ready_since(namespace(service.as_ref()), &slices),
             service,
             state,
             settings,
             has_ready,
             has_pods,
         })
+    }
+
+    /// See [`Member::ready_since`]. It reads the pods, since with `publishNotReadyAddresses` all
+    /// endpoints are ready.
+    fn ready_since(&self, namespace: &str, slices: &[Arc<EndpointSlice>]) -> Option<Timestamp> {
+        let endpoints = slices
+            .iter()
+            .flat_map(|slice| slice.endpoints.iter().flatten());
+        let names = endpoints.filter_map(|endpoint| endpoint.target_ref.as_ref()?.name.as_ref());
+        names
+            .filter_map(|name| self.pods.informer().get(namespace, name))
+            .filter(|pod| pod.metadata.deletion_timestamp.is_none())
+            .try_fold(Timestamp::UNIX_EPOCH, |last, pod| {
+                pod::is_ready(&pod).then(|| last.max(pod::ready_since(&pod).unwrap_or(last)))
+            })
+    }
+
+    /// `None` if the informer has another version of the workload than `scale`.
+    fn progress(&self, namespace: &str, target: &Target, scale: &Scale) -> Option<Progress> {
+        let key = ObjectKey::new(namespace, &target.name);
+        let (version, progress) = match (target.group.as_str(), target.resource.as_str()) {
+            ("apps", "deployments") => {
+                let deployment = self.deployments.get(&key)?;
+                (
+                    deployment.resource_version(),
+                    Progress::of_deployment(&deployment),
+                )
+            }
+            ("apps", "statefulsets") => {
+                let set = self.stateful_sets.get(&key)?;
+                (set.resource_version(), Progress::of_stateful_set(&set))
+            }
+            _ => return Some(Progress::of_scale(scale)),
+        };
+        (version == scale.resource_version()).then_some(progress)
     }
 
     async fn scale(

@@ -6,6 +6,7 @@ use kube::client::Body;
 use skep_balancing::sleep::Phase::{Asleep, Awake, Draining, Waking};
 use skep_balancing::sleep::{Phase, Settings, Sleep, State, Target};
 
+use super::health::Obstacle;
 use super::plan::{Answer, Member, Observed, Plan, Unreadable, plan};
 use super::poll::ask_all;
 use crate::objects::ObjectKey;
@@ -21,13 +22,16 @@ fn world() -> Observed {
             target: target.clone(),
             idle_s,
             wake_timeout_s: 60,
+            is_paused: false,
         }),
+        ready_since: Some(now),
         has_ready: true,
         has_pods: true,
     };
     Observed {
         members: vec![member(50), member(100)],
         replicas: Ok(3),
+        obstacle: None,
         answer: None,
         now,
     }
@@ -155,13 +159,55 @@ fn a_connection_does_not_reach_pods_that_are_about_to_stop() {
 }
 
 #[test]
-fn a_workload_that_does_not_come_up_is_reported_and_can_sleep_again() {
+fn a_workload_that_does_not_come_up_is_reported_and_sleeps_only_after_it_has() {
     let mut world = asleep();
     world.connect(None);
     assert_eq!(world.step(59, None).again_in_s, Some(1));
     assert_eq!(world.step(1, None).warnings[0].1, "WakeTimedOut");
-    world.step(100, Some(Answer::Idle));
+    let refused = world.step(100, Some(Answer::Idle));
+    assert_eq!(refused.warnings[0].1, "WorkloadNotReady");
+    world.expect(Awake, 3);
+
+    world.members[1].ready_since = Some(world.now);
+    world.set_pods(true);
+    assert_eq!(world.step(99, None).again_in_s, Some(1));
+    world.step(1, Some(Answer::Idle));
     world.expect(Draining, 3);
+}
+
+#[test]
+fn a_rollout_or_an_unready_pod_prevents_a_drain_and_ends_one() {
+    for start in [world, draining] {
+        let mut rolling = start();
+        rolling.obstacle = Some(Obstacle::Rollout);
+        let mut unready = start();
+        unready.members[0].ready_since = None;
+        for mut world in [rolling, unready] {
+            world.step(0, None);
+            world.step(100, Some(Answer::Idle));
+            world.expect(Awake, 3);
+        }
+    }
+}
+
+#[test]
+fn a_paused_workload_is_not_scaled_and_later_gets_its_replicas_back() {
+    let pause = |world: &mut Observed, is_paused| {
+        world.members[1].settings.as_mut().unwrap().is_paused = is_paused;
+    };
+    let mut world = draining();
+    pause(&mut world, true);
+    world.step(0, Some(Answer::Idle));
+    world.expect(Awake, 3);
+
+    world.replicas = Ok(0);
+    world.set_pods(false);
+    world.connect(None);
+    pause(&mut world, false);
+    world.step(0, None);
+    world.expect(Asleep, 0);
+    world.connect(None);
+    world.expect(Waking, 3);
 }
 
 #[test]

@@ -77,13 +77,22 @@ impl Kind for Services {
     /// Records the workload that new annotations name, which admission then authorizes. Annotations
     /// that an older version has stored unchecked get no state.
     fn record_times(new: &mut Service, old: Option<&Service>, now: Timestamp) {
-        if let Some(settings) = Settings::of(new)
-            && old.and_then(Settings::of).as_ref() != Some(&settings)
-            && State::of(new).is_none_or(|state| state.target != settings.target)
-        {
-            let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
-            State::set(new, Some(&State::new(settings.target, now)));
-        }
+        let former = old.and_then(Settings::of);
+        let Some(settings) = Settings::of(new).filter(|it| Some(it) != former.as_ref()) else {
+            return;
+        };
+        let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
+        let is_resumed = former.is_some_and(|it| it.is_paused) && !settings.is_paused;
+        let state = match State::of(new).filter(|state| state.target == settings.target) {
+            None => State::new(settings.target, now),
+            // Nodes record no connections during a pause, so the idle time begins again.
+            Some(state) if is_resumed => State {
+                since: now,
+                ..state
+            },
+            Some(_) => return,
+        };
+        State::set(new, Some(&state));
     }
 
     fn allocate(new: &mut Service, old: Option<&Service>, pools: &dyn Pools) -> Allocated {

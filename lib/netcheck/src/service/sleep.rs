@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1 as api;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use skep_netmodel::sleep::{Phase, State, TARGET};
+use skep_netmodel::sleep::{PAUSED, Phase, State, TARGET};
 
 use crate::Kind;
 use crate::Severity::{Error, Note};
@@ -49,11 +49,10 @@ pub(super) fn check(
             &format!("correct the annotation {TARGET}"),
         ));
     }
-    (phase == Phase::Asleep).then(|| {
-        Note.of(
-            "Asleep",
-            &format!("{target} is scaled to zero"),
-            "connect to wake it",
-        )
-    })
+    let remedy = match service.annotation(PAUSED) {
+        Some("true") => format!("remove the annotation {PAUSED}, so that connections wake it"),
+        _ => "connect to wake it".to_owned(),
+    };
+    (phase == Phase::Asleep)
+        .then(|| Note.of("Asleep", &format!("{target} is scaled to zero"), &remedy))
 }

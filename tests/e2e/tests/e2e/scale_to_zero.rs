@@ -204,6 +204,8 @@ fn a_connection_wakes_a_service_unless_a_policy_denies_it() -> Result<()> {
     let error = stage.get(2, &ip).unwrap_err().to_string();
     assert!(error.contains("refused"), "{error}");
     stage.wait_for_event("WakeTimedOut")?;
+    stage.wait_for_event("WorkloadNotReady")?;
+    stage.kubectl("rollout undo deployment wiki")?;
 
     stage.wait_asleep()?;
     let keys = ["idle-seconds", "scale-target", "wake-timeout-seconds"]
@@ -218,6 +220,34 @@ fn a_connection_wakes_a_service_unless_a_policy_denies_it() -> Result<()> {
         "2"
     );
     Ok(())
+}
+
+#[test]
+fn a_stuck_rollout_and_a_pause_stop_the_scaling() -> Result<()> {
+    let stage = Stage::new(TestFleet::in_turn()?)?;
+    let ip = stage.add("wiki")?;
+    stage.wait_asleep()?;
+    stage.kubectl("annotate service wiki service.skep.io/scale-paused=true")?;
+    stage.wait_for_nodes()?;
+    let before = stage.generation()?;
+    let error = stage.get(2, &ip).unwrap_err().to_string();
+    assert!(error.contains("refused"), "{error}");
+    assert_eq!(stage.generation()?, before);
+
+    stage.kubectl("scale deployment wiki --replicas=1")?;
+    stage.kubectl("rollout status deployment wiki --timeout=60s")?;
+    stage.kubectl(concat!(
+        "patch deployment wiki -p ",
+        r#"{"spec":{"template":{"spec":{"schedulerName":"none"}}}}"#
+    ))?;
+    stage.kubectl("annotate service wiki service.skep.io/scale-paused-")?;
+    stage.0.wait_for(&["events"], |text| {
+        text.contains("rollout has not finished")
+    })?;
+    stage.get(0, &ip)?;
+
+    stage.kubectl("rollout undo deployment wiki")?;
+    stage.wait_asleep()
 }
 
 #[test]

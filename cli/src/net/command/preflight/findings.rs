@@ -144,7 +144,7 @@ impl Findings {
                     "NotSupported",
                     &format!("{key} has no effect: the service proxy assigns no addresses"),
                 );
-            } else if [sleep::IDLE, sleep::TARGET, sleep::WAKE_TIMEOUT].contains(&key.as_str()) {
+            } else if sleep::ANNOTATIONS.contains(&key.as_str()) {
                 warn(
                     "NotSupported",
                     &format!("{key} has no effect without Skep's server"),
