@@ -8,7 +8,7 @@ jobs:
   release:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
-    container: rust:1-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
       - run: ./x release --tag "$GITHUB_REF_NAME"

@@ -12,7 +12,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       # The tests load eBPF programs and run containers, whose overlay mounts need a volume.
       options: --privileged --init --cgroupns=host
       volumes: [/tmp, /var/lib/skep]

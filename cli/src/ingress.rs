@@ -70,7 +70,7 @@ pub(crate) fn run(
     }
     let rows = review_ingresses(&all, &services);
     ensure!(!rows.is_empty(), "no object has the kind Ingress");
-    Printer::new_plain(args.output.clone()).rows(&rows, describe)?;
+    let _success = Printer::new_plain(args.output.clone()).rows(&rows, describe)?;
     Ok(if rows.iter().any(|row| row.verdict == Verdict::Refused) {
         ExitCode::FAILURE
     } else {

@@ -110,7 +110,6 @@ enum Verb {
 }
 
 /// Runs the command that the name and the arguments of this process select.
-#[must_use]
 pub fn main() -> ExitCode {
     let called_as = std::env::args_os().next().unwrap_or_default();
     if skep_cni::is_plugin(&called_as) {

@@ -155,7 +155,7 @@ pub(crate) async fn servers(client: &Client) -> Result<String> {
 fn print(entries: &[TokenEntry]) {
     let mut table = comfy_table::Table::new();
     table
-        .load_preset(comfy_table::presets::NOTHING)
+        .load_style(comfy_table::presets::NOTHING)
         .set_header(["TOKEN", "EXPIRES", "DESCRIPTION"]);
     for entry in entries {
         let expires = match entry.expires {

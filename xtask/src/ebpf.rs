@@ -165,7 +165,9 @@ fn source() -> Result<String> {
     for file in files {
         hash.update(fs::read(file).with_context(|| format!("read {file}"))?);
     }
-    Ok(format!("{:x}\n", hash.finalize()))
+    let digest = hash.finalize();
+    let hex = String::from_iter(digest.iter().map(|byte| format!("{byte:02x}")));
+    Ok(hex + "\n")
 }
 
 /// Compiles all programs. Returns the object's path.

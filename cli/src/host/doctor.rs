@@ -89,7 +89,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         .as_ref()
         .context("this machine runs no pods: run `skep doctor` on a node")?;
     let checks = crate::settings::block_on(examine(&machine, node, Some(args)))?;
-    Printer::new_plain(args.output.clone()).rows(&checks, text)?;
+    let _success = Printer::new_plain(args.output.clone()).rows(&checks, text)?;
     if matches!(args.output, Format::Table | Format::Wide) {
         let mut all: Vec<&Diagnosis> = Vec::new();
         for diagnosis in checks.iter().filter_map(|check| check.diagnosis.as_ref()) {

@@ -85,7 +85,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             Err(error) => vec![finding("settings", Need::Now, describe(&error))],
         }
     };
-    Printer::new_plain(args.output.clone()).rows(&findings, text)?;
+    let _success = Printer::new_plain(args.output.clone()).rows(&findings, text)?;
     Ok(
         if findings.iter().any(|one| one.action_needed == Need::Now) {
             ExitCode::FAILURE

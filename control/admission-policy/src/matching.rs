@@ -153,7 +153,7 @@ impl Matcher {
             .is_none_or(|labels| namespaces.matches(Some(labels)));
         let mut own = [labels.object, labels.old_object].into_iter().flatten();
         let selected = objects.is_everything() || own.any(|labels| objects.matches(Some(labels)));
-        Ok(Some(version).filter(|_| in_namespace && selected))
+        Ok((in_namespace && selected).then_some(version))
     }
 
     fn versions<'a>(&self, rules: &[Rule], request: &'a Request) -> Option<&'a Version> {
@@ -253,7 +253,7 @@ mod tests {
         let new = labels("a");
         let old = labels("old");
         let namespace = labels("space");
-        let namespace = Some(&namespace).filter(|_| !request.namespace.is_empty());
+        let namespace = (!request.namespace.is_empty()).then_some(&namespace);
         let labels = Labels {
             namespace,
             object: Some(&new),

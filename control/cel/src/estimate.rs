@@ -156,7 +156,7 @@ impl<'a> Estimator<'a> {
                 // Upstream finds no schema for `map.key`.
                 if operand.is_map() {
                     Estimate {
-                        size: Some(1).filter(|_| !estimate.varies()),
+                        size: (!estimate.varies()).then_some(1),
                         ..estimate
                     }
                 } else {

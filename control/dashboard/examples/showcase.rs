@@ -56,9 +56,7 @@ fn tls() -> Result<Arc<rustls::ServerConfig>> {
     let rcgen::CertifiedKey { cert, signing_key } =
         rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
     let key = rustls_pki_types::PrivatePkcs8KeyDer::from(signing_key.serialize_der());
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(
-        rustls::crypto::ring::default_provider(),
-    ));
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(skep_tls::provider()));
     let config = config
         .with_safe_default_protocol_versions()?
         .with_no_client_auth();

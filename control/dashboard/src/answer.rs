@@ -1,7 +1,7 @@
 //! Responses with the headers that protect the pages.
 
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
-use maud::Markup;
+use maud::Html;
 use skep_apiserver::Body;
 
 use crate::api::full;
@@ -29,7 +29,7 @@ pub(crate) fn protect(mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-pub(crate) fn html(code: StatusCode, page: Markup) -> Response<Body> {
+pub(crate) fn html(code: StatusCode, page: Html) -> Response<Body> {
     with_type(code, "text/html; charset=utf-8", full(page.into_string()))
 }
 

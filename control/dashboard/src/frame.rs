@@ -1,7 +1,7 @@
 //! The layout of all pages: the menu, the namespace selector, the user.
 
 use http::{Response, StatusCode};
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 use skep_apiserver::Body;
 
 use crate::answer;
@@ -16,7 +16,7 @@ pub(crate) struct Page<'a> {
     pub title: &'a str,
     /// The path of its section in the menu.
     pub section: &'a str,
-    pub content: Markup,
+    pub content: Html,
 }
 
 impl Page<'_> {
@@ -61,11 +61,11 @@ pub(crate) fn failure(visit: &Visit, error: &ApiError) -> Response<Body> {
 }
 
 /// The placeholder for a part of a page that the API denied.
-pub(crate) fn refused(error: &ApiError) -> Markup {
+pub(crate) fn refused(error: &ApiError) -> Html {
     html! { p.problem { (error.message) } }
 }
 
-pub(crate) fn document(title: &str, body: &Markup) -> Markup {
+pub(crate) fn document(title: &str, body: &Html) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -84,7 +84,7 @@ pub(crate) fn document(title: &str, body: &Markup) -> Markup {
 }
 
 /// The namespace selector, which keeps the current section.
-fn namespaces(visit: &Visit, section: &str) -> Markup {
+fn namespaces(visit: &Visit, section: &str) -> Html {
     let section = if section == "none" { "" } else { section };
     html! {
         form.namespace action=(format!("/ui/{section}")) {
@@ -100,7 +100,7 @@ fn namespaces(visit: &Visit, section: &str) -> Markup {
     }
 }
 
-fn user(visit: &Visit) -> Markup {
+fn user(visit: &Visit) -> Html {
     // The prefix of a service account's name says little, and phone screens are narrow.
     let short = visit
         .user

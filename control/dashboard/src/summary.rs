@@ -279,10 +279,10 @@ mod tests {
     #[test]
     fn counts_follow_changes() {
         let mut tally = Tally::default();
-        let fact = |class, wrong| {
+        let fact = |class, wrong: bool| {
             Some(Fact {
                 class,
-                problem: Some(Problem::default()).filter(|_| wrong),
+                problem: wrong.then(Problem::default),
             })
         };
         tally.set(key("a", "1"), fact("Running", false));

@@ -1,6 +1,6 @@
 //! Lists, from the API's Table responses.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -72,7 +72,7 @@ impl Table {
         kind: &Kind<'_>,
         chosen: Option<&str>,
         spans_namespaces: bool,
-    ) -> Markup {
+    ) -> Html {
         let shown = |column: &&(usize, &Column)| {
             column.1.priority == 0 || kind.wide.contains(&&*column.1.name)
         };
@@ -107,7 +107,7 @@ impl Table {
     }
 }
 
-fn cell(kind: &Kind<'_>, chosen: Option<&str>, row: &Row, column: &str, text: &str) -> Markup {
+fn cell(kind: &Kind<'_>, chosen: Option<&str>, row: &Row, column: &str, text: &str) -> Html {
     let link = match column {
         "Name" => Some(kind.page_path(row.meta("namespace"), row.meta("name"))),
         "Node" if !text.starts_with('<') => Some(NODES.page_path("", text)),

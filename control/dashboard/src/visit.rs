@@ -114,7 +114,7 @@ impl Visit {
     /// The page that lists the objects of a kind.
     pub(crate) fn list_link(&self, kind: &Kind<'_>) -> String {
         let section = kind.section();
-        let name = Some(kind.plural).filter(|_| kind.section() == MORE.path);
+        let name = (section == MORE.path).then_some(kind.plural);
         self.link_with(
             &format!("/ui/{section}"),
             &[("kind", name.unwrap_or_default())],

@@ -81,10 +81,8 @@ fn share_id(claim: &ResourceClaim, result: &DeviceRequestAllocationResult) -> St
         ..
     } = result;
     let uid = claim.metadata.uid.as_deref().unwrap_or_default();
-    let hex = format!(
-        "{:x}",
-        Sha256::digest(format!("{uid} {request} {driver} {pool} {device}"))
-    );
+    let digest = Sha256::digest(format!("{uid} {request} {driver} {pool} {device}"));
+    let hex = String::from_iter(digest.iter().map(|byte| format!("{byte:02x}")));
     format!(
         "{}-{}-8{}-8{}-{}",
         &hex[..8],

@@ -2,13 +2,13 @@
 
 use aes::cipher::block_padding::Pkcs7;
 use aes::cipher::{
-    BlockCipher, BlockDecrypt, BlockDecryptMut, BlockEncrypt, BlockEncryptMut, KeyIvInit,
+    BlockCipherDecrypt, BlockCipherEncrypt, BlockModeDecrypt, BlockModeEncrypt, KeyIvInit,
 };
 use aes::{Aes128, Aes192, Aes256};
 use aes_gcm::aead::consts::{U12, U16};
-use aes_gcm::aead::{self, AeadInPlace};
+use aes_gcm::aead::{self, AeadInOut};
 use aes_gcm::{AesGcm, KeyInit};
-use crypto_secretbox::XSalsa20Poly1305;
+use crypto_secretbox::{AeadInPlace as _, XSalsa20Poly1305};
 use ring::rand::{SecureRandom, SystemRandom};
 
 const GCM_NONCE_LEN: usize = 12;
@@ -94,7 +94,7 @@ trait InPlace: Send + Sync {
 
 impl<C: Send + Sync> InPlace for AesGcm<C, U12>
 where
-    Self: AeadInPlace<NonceSize = U12, TagSize = U16>,
+    Self: AeadInOut<NonceSize = U12, TagSize = U16>,
 {
     fn encrypt(
         &self,
@@ -102,7 +102,7 @@ where
         bound: &[u8],
         text: &mut [u8],
     ) -> aead::Result<[u8; TAG_LEN]> {
-        self.encrypt_in_place_detached(&nonce.into(), bound, text)
+        self.encrypt_inout_detached(&nonce.into(), bound, text.into())
             .map(Into::into)
     }
 
@@ -113,7 +113,7 @@ where
         text: &mut [u8],
         tag: &[u8; TAG_LEN],
     ) -> aead::Result<()> {
-        self.decrypt_in_place_detached(nonce.into(), bound, text, tag.into())
+        self.decrypt_inout_detached(nonce.into(), bound, text.into(), tag.into())
     }
 }
 
@@ -183,23 +183,23 @@ impl Cbc {
 
 fn encrypt_cbc<C>(key: &[u8], value: &[u8]) -> Result<Vec<u8>, CipherError>
 where
-    C: BlockEncrypt + BlockEncryptMut + BlockCipher + KeyInit,
+    C: BlockCipherEncrypt + KeyInit,
 {
     let vector = random::<AES_BLOCK_LEN>()?;
     let cipher = cbc::Encryptor::<C>::new_from_slices(key, &vector).map_err(|_| CipherError)?;
-    Ok([&vector[..], &cipher.encrypt_padded_vec_mut::<Pkcs7>(value)].concat())
+    Ok([&vector[..], &cipher.encrypt_padded_vec::<Pkcs7>(value)].concat())
 }
 
 fn decrypt_cbc<C>(key: &[u8], data: &[u8]) -> Result<Vec<u8>, CipherError>
 where
-    C: BlockDecrypt + BlockDecryptMut + BlockCipher + KeyInit,
+    C: BlockCipherDecrypt + KeyInit,
 {
     let (vector, text) = data
         .split_first_chunk::<AES_BLOCK_LEN>()
         .ok_or(CipherError)?;
     let cipher = cbc::Decryptor::<C>::new_from_slices(key, vector).map_err(|_| CipherError)?;
     let value = cipher
-        .decrypt_padded_vec_mut::<Pkcs7>(text)
+        .decrypt_padded_vec::<Pkcs7>(text)
         .map_err(|_| CipherError)?;
     // A wrong key passes the padding check once in 256 times. Objects are JSON or protobuf.
     if value.starts_with(b"{") || value.starts_with(b"k8s\0") {
@@ -213,6 +213,7 @@ where
 mod tests {
     use base64::Engine;
     use base64::engine::general_purpose::STANDARD;
+    use crypto_secretbox::KeyInit as _;
 
     use super::*;
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use aes_gcm::KeyInit;
 use bytes::Bytes;
+use crypto_secretbox::KeyInit as _;
 use crypto_secretbox::XSalsa20Poly1305;
 
 use crate::cipher::{Cbc, Cipher, Gcm};

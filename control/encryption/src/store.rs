@@ -157,7 +157,6 @@ impl Store {
 
     /// As [`Storage::watch`]. Events have no previous values. The stream ends with an
     /// error when a value cannot be decrypted.
-    #[must_use]
     pub fn watch(
         &self,
         start: Bytes,

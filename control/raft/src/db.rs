@@ -195,7 +195,7 @@ pub(crate) fn io_error(error: rocksdb::Error) -> io::Error {
 }
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("plain data in memory always encodes")
+    postcard::to_vec(value).expect("plain data in memory always encodes")
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {

@@ -328,7 +328,7 @@ mod tests {
         for binding in role_bindings() {
             let to = (
                 binding.metadata.namespace.clone().unwrap(),
-                binding.role_ref.name.clone(),
+                binding.role_ref.name,
             );
             assert!(places.contains(&to), "{to:?}");
         }

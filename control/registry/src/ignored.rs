@@ -410,7 +410,7 @@ mod tests {
                 .strategy
                 .define(&mut definitions);
             let schemas = Value::Object(definitions.schemas()).to_string();
-            let keys = Some(*keys).filter(|_| *parts != [ANNOTATIONS]);
+            let keys = (*parts != [ANNOTATIONS]).then_some(*keys);
             for name in parts
                 .iter()
                 .copied()

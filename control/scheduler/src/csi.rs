@@ -117,10 +117,10 @@ impl CsiDrivers {
 
     /// Whether these volumes would exceed a driver's attach limit on the node.
     pub(crate) fn is_full(&self, node: &NodeInfo, wanted: &BTreeSet<CsiVolume>) -> bool {
-        let Some(csi_node) = Some(node.name())
-            .filter(|_| !wanted.is_empty())
-            .and_then(|name| self.nodes.get("", name))
-        else {
+        if wanted.is_empty() {
+            return false;
+        }
+        let Some(csi_node) = self.nodes.get("", node.name()) else {
             return false;
         };
         let mut limits: BTreeMap<&str, usize> = BTreeMap::new();

@@ -21,6 +21,7 @@ pub fn global(_: TokenStream, item: TokenStream) -> TokenStream {
         vis,
         sig,
         block,
+        ..
     } = parse_macro_input!(item);
     let is = |ty: &Type, name| ty.to_token_stream().to_string() == name;
     let mut names = vec![];

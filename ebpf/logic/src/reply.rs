@@ -250,7 +250,7 @@ fn quote<P: Packet + ?Sized, const MAX: usize>(
     let place = into[at..].first_chunk_mut::<MAX>().ok_or(Malformed)?;
     let mut covered = 0;
     // IP headers are made of whole words.
-    for (number, word) in place.chunks_exact_mut(4).enumerate() {
+    for (number, word) in place.as_chunks_mut::<4>().0.iter_mut().enumerate() {
         if 4 * number >= len {
             break;
         }
@@ -271,9 +271,10 @@ pub(crate) fn put<const N: usize, const M: usize>(into: &mut [u8; M], at: usize,
 /// order does not matter as long as it is the same everywhere (RFC 1071, 2).
 #[inline(always)]
 pub(crate) fn sum<const N: usize, const M: usize>(bytes: &[u8; M], at: usize) -> u32 {
-    bytes[at..at + N].chunks_exact(2).fold(0, |sum, word| {
-        sum + u32::from(u16::from_ne_bytes([word[0], word[1]]))
-    })
+    let (words, _) = bytes[at..at + N].as_chunks();
+    words
+        .iter()
+        .fold(0, |sum, word| sum + u32::from(u16::from_ne_bytes(*word)))
 }
 
 /// Sum of the pseudo header of TCP and ICMPv6. The prefix of a mapped IPv4 address adds nothing.

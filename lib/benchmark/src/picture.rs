@@ -156,7 +156,9 @@ fn select<'a>(row: &'a Row, plot: &Plot) -> Option<Shown<'a>> {
                 .strip_prefix("_p")?
                 .parse()
                 .ok()?;
-            Some(Value::from(percent)).filter(|_| (0.0..100.0).contains(&percent))
+            (0.0..100.0)
+                .contains(&percent)
+                .then(|| Value::from(percent))
         }
         _ if row.metric != plot.metric => None,
         PlotKind::Against(setting) => row.settings.get(setting).cloned(),

@@ -125,7 +125,7 @@ pub(crate) fn render<const N: usize>(columns: &[Column<'_>; N], rows: Vec<[Strin
 pub(crate) fn render_cells(columns: &[Column<'_>], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
     table
-        .load_preset(presets::NOTHING)
+        .load_style(presets::NOTHING)
         .set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(columns.iter().map(|column| column.name()));
     table.add_rows(rows);

@@ -21,7 +21,7 @@ pub fn certified_key(chain: &str, key: &str) -> Result<CertifiedKey, String> {
         .ok_or("tls.crt contains no PEM certificate")?;
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
         .map_err(|_| "tls.key contains no PEM private key")?;
-    CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())
+    CertifiedKey::from_der(chain, key, &skep_tls::provider())
         .map_err(|error| format!("tls.crt and tls.key are not a usable pair: {error}"))
 }
 

@@ -20,7 +20,7 @@ use crate::part::{Backend, Part, Rule, Target};
 #[repr(C)]
 pub struct Compiled<T> {
     /// Those of all routes, in order.
-    pub(crate) rules: SmallVec<[CompiledRule; 1]>,
+    pub(crate) rules: SmallVec<CompiledRule, 1>,
     /// A copy from the policy.
     pub connect_timeout: Option<Duration>,
     /// The proxy's state for the part.

@@ -28,7 +28,7 @@ const HOST_CERTIFICATES_MAX: usize = 256;
 
 /// Short keys and single values are inline, so that a lookup has few cache misses.
 type Lists<V> = HashMap<CompactString, List<V>>;
-type List<V> = SmallVec<[V; 1]>;
+type List<V> = SmallVec<V, 1>;
 
 /// Why a request has no rule.
 #[derive(Debug, PartialEq, Eq)]

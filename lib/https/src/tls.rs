@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::ring::default_provider;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ResolvesServerCert, WebPkiClientVerifier};
 use rustls::{
@@ -62,7 +61,7 @@ impl ClientCas {
         );
         let webpki = WebPkiClientVerifier::builder_with_provider(
             Arc::new(roots),
-            Arc::new(default_provider()),
+            Arc::new(skep_tls::provider()),
         );
         Ok(Self {
             webpki: webpki.build().map_err(|_| BundleError)?,
@@ -169,7 +168,7 @@ impl Handshakes {
                 auth,
             } => {
                 let cas = latest.borrow().clone();
-                let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+                let config = ServerConfig::builder_with_provider(Arc::new(skep_tls::provider()))
                     .with_safe_default_protocol_versions()
                     .expect("ring has cipher suites for the default versions")
                     .with_client_cert_verifier(Arc::new(Verifier {

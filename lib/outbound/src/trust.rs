@@ -16,7 +16,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 /// one of them. Returns `None` if none is usable.
 #[must_use]
 pub fn trusting(given: Vec<CertificateDer<'static>>) -> Option<ClientConfig> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(skep_tls::provider());
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(given.iter().cloned());
     let webpki =

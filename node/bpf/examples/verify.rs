@@ -46,7 +46,7 @@ fn main() -> Result<ExitCode> {
 }
 
 fn load(elf: &[u8]) -> Result<bool> {
-    let mut object = EbpfLoader::new().btf(None).load(elf)?;
+    let mut object = EbpfLoader::new().load(elf)?;
     let mut passed = true;
     for (name, program) in object.programs_mut().collect::<BTreeMap<_, _>>() {
         let loaded = match program {

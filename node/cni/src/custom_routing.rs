@@ -6,17 +6,16 @@ use std::collections::BTreeMap;
 use std::io;
 use std::iter::successors;
 
-use futures::TryStreamExt as _;
 use ipnet::IpNet;
-use rtnetlink::IpVersion;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::RouteNetlinkMessage::{self, DelRoute, DelRule, NewRoute, NewRule};
 use rtnetlink::packet_route::route::{
     RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteType,
 };
 use rtnetlink::packet_route::rule::RuleAttribute;
 
-use crate::interface::{Interfaces, into_io};
+use crate::interface::Interfaces;
 use crate::route::{PROTOCOL, prefix};
 
 /// The node's rules and routes, as last read.
@@ -38,18 +37,11 @@ impl Routing {
     pub(crate) async fn observe(interfaces: &Interfaces) -> io::Result<Self> {
         // The default rules have this protocol, and so do those of Skep's encryption.
         let standard = RuleAttribute::Protocol(RouteProtocol::Kernel);
-        for family in [IpVersion::V4, IpVersion::V6] {
-            let rules: Vec<_> = match interfaces
-                .handle
-                .rule()
-                .get(family)
-                .execute()
-                .try_collect()
-                .await
-            {
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+            let rules = match interfaces.rules(family).await {
                 // The kernel has no policy routing for the family.
-                Err(rtnetlink::Error::NetlinkError(_)) => Vec::new(),
-                listed => listed.map_err(into_io)?,
+                Err(error) if error.raw_os_error().is_some() => Vec::new(),
+                listed => listed?,
             };
             if rules
                 .iter()

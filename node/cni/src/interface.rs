@@ -3,13 +3,11 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
 
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use ipnet::IpNet;
-use rtnetlink::packet_core::{
-    DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
-};
-use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_core::{DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST};
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
 };
@@ -18,9 +16,14 @@ use rtnetlink::packet_route::link::{
     LinkMessage, NetkitMode,
 };
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope};
+use rtnetlink::packet_route::rule::RuleMessage;
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use rtnetlink::proto::Connection;
+use rtnetlink::proto::NetlinkProtoError::MalformedMessage;
 use rtnetlink::{
-    Handle, LinkIfb, LinkNetkit, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder,
+    Handle, LinkIfb, LinkNetkit, LinkUnspec, LinkVeth, LinkVxlan, NeighbourMessageBuilder,
+    RouteMessageBuilder, TcMessageBuilder,
 };
 use tokio::task::JoinHandle;
 
@@ -29,6 +32,9 @@ use crate::netns::Netns;
 
 const GSO_MAX_DEFAULT: u32 = 64 << 10;
 const ETH_P_ALL: u16 = 3;
+/// Starting pods interrupt dumps for as long as they add interfaces and addresses.
+const DUMP_RETRIES: usize = 200;
+const DUMP_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// A netlink socket in one network namespace, and the task that serves it.
 #[derive(Debug)]
@@ -99,7 +105,7 @@ impl Interfaces {
         let (connection, handle, _messages) = netns.run(rtnetlink::new_connection).await?;
         Ok(Interfaces {
             handle,
-            connection: tokio::spawn(connection),
+            connection: tokio::spawn(serve(connection)),
         })
     }
 
@@ -133,7 +139,7 @@ impl Interfaces {
                 .build()
         } else {
             LinkVeth::new(pair.host_ifname, pair.pod_ifname)
-                .set_info_data(InfoData::Veth(InfoVeth::Peer(pod_end)))
+                .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(pod_end)]))
                 .build()
         };
         message
@@ -148,7 +154,7 @@ impl Interfaces {
     }
 
     pub(crate) async fn set_up(&self, index: u32) -> io::Result<()> {
-        let message = LinkUnspec::new_with_index(index).up().build();
+        let message = LinkUnspec::new_with_ifindex(index).up().build();
         self.handle
             .link()
             .change(message)
@@ -159,7 +165,7 @@ impl Interfaces {
 
     /// The interface with this name, if there is one.
     pub(crate) async fn get(&self, name: &str) -> io::Result<Option<Interface>> {
-        let mut found = std::pin::pin!(self.handle.link().get().match_name(name).execute());
+        let mut found = std::pin::pin!(self.handle.link().dump().match_name(name).execute());
         match found.try_next().await.map_err(into_io) {
             Ok(message) => Ok(message.as_ref().map(decode_interface)),
             Err(error) if error.raw_os_error() == Some(nix::libc::ENODEV) => Ok(None),
@@ -174,14 +180,8 @@ impl Interfaces {
     }
 
     pub(crate) async fn list(&self) -> io::Result<Vec<Interface>> {
-        self.handle
-            .link()
-            .get()
-            .execute()
-            .map_ok(|message| decode_interface(&message))
-            .try_collect()
-            .await
-            .map_err(into_io)
+        let links = dump(|| self.handle.link().dump().execute()).await?;
+        Ok(links.iter().map(decode_interface).collect())
     }
 
     /// Removes the interface. A missing interface is not an error.
@@ -189,7 +189,7 @@ impl Interfaces {
         match self
             .handle
             .link()
-            .del(index)
+            .del_ifindex(index)
             .execute()
             .await
             .map_err(into_io)
@@ -219,15 +219,14 @@ impl Interfaces {
         address: IpAddr,
         scope: AddressScope,
     ) -> io::Result<()> {
-        let mut request = self
-            .handle
-            .address()
-            .add(index, address, host_prefix_len(address))
-            .replace();
+        let mut request =
+            self.handle
+                .address()
+                .replace_ip(index, address, host_prefix_len(address));
         let header = &mut request.message_mut().header;
         header.scope = scope;
         if address.is_ipv6() {
-            header.flags |= AddressHeaderFlags::Nodad;
+            header.flags |= AddressHeaderFlags::NoDad;
         }
         request.execute().await.map_err(into_io)
     }
@@ -264,7 +263,7 @@ impl Interfaces {
     /// oldest to the newest, then the deprecated and secondary addresses.
     pub(crate) async fn global_addresses(&self, index: u32) -> io::Result<Vec<IpAddr>> {
         const UNUSABLE: AddressHeaderFlags =
-            AddressHeaderFlags::Tentative.union(AddressHeaderFlags::Dadfailed);
+            AddressHeaderFlags::Tentative.union(AddressHeaderFlags::DadFailed);
         const NOT_PREFERRED: AddressHeaderFlags =
             AddressHeaderFlags::Deprecated.union(AddressHeaderFlags::Secondary);
         let mut found: Vec<(bool, IpAddr)> = Vec::new();
@@ -288,8 +287,7 @@ impl Interfaces {
 
     /// The global addresses of all interfaces by index, each with its prefix length.
     pub(crate) async fn global_networks(&self) -> io::Result<HashMap<u32, Vec<IpNet>>> {
-        let request = self.handle.address().get().execute();
-        let messages: Vec<_> = request.try_collect().await.map_err(into_io)?;
+        let messages = dump(|| self.handle.address().dump().execute()).await?;
 
         let mut found: HashMap<_, Vec<_>> = HashMap::new();
         for message in messages {
@@ -304,14 +302,7 @@ impl Interfaces {
     }
 
     async fn address_messages(&self, index: u32) -> io::Result<Vec<AddressMessage>> {
-        self.handle
-            .address()
-            .get()
-            .set_link_index_filter(index)
-            .execute()
-            .try_collect()
-            .await
-            .map_err(into_io)
+        dump(|| self.handle.address().dump().match_ifindex(index).execute()).await
     }
 
     /// Adds an on-link host route. `source` is the node's preferred source address.
@@ -321,11 +312,11 @@ impl Interfaces {
         index: u32,
         source: Option<IpAddr>,
     ) -> io::Result<()> {
-        let route = route_to(to, host_prefix_len(to))?
+        let route = route_to(to, host_prefix_len(to))
             .output_interface(index)
             .scope(RouteScope::Link);
         let route = match source {
-            Some(source) => route.pref_source(source).map_err(io::Error::other)?,
+            Some(source) => route.pref_source(source),
             None => route,
         };
         self.replace_route(route.build()).await
@@ -336,18 +327,14 @@ impl Interfaces {
             IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         };
-        let route = route_to(any, 0)?
-            .gateway(via)
-            .map_err(io::Error::other)?
-            .output_interface(index);
+        let route = route_to(any, 0).gateway(via).output_interface(index);
         self.replace_route(route.build()).await
     }
 
     pub(crate) async fn replace_route(&self, route: RouteMessage) -> io::Result<()> {
         self.handle
             .route()
-            .add(route)
-            .replace()
+            .replace(route)
             .execute()
             .await
             .map_err(into_io)
@@ -370,35 +357,23 @@ impl Interfaces {
 
     /// All routes of both families.
     pub(crate) async fn routes(&self) -> io::Result<Vec<RouteMessage>> {
-        let queries = [
-            RouteMessageBuilder::<Ipv4Addr>::new().build(),
-            RouteMessageBuilder::<Ipv6Addr>::new().build(),
-        ];
-        let mut routes = Vec::new();
-        for query in queries {
-            let found: Vec<_> = self
-                .handle
-                .route()
-                .get(query)
-                .execute()
-                .try_collect()
-                .await
-                .map_err(into_io)?;
-            routes.extend(found);
-        }
+        let mut routes = self.routes_of(AddressFamily::Inet).await?;
+        routes.extend(self.routes_v6().await?);
         Ok(routes)
     }
 
-    /// The IPv6 routes of all tables. A host without IPv6 returns those of other families.
+    /// The IPv6 routes of all tables. A host without IPv6 may return those of other families.
     pub(crate) async fn routes_v6(&self) -> io::Result<Vec<RouteMessage>> {
-        let query = RouteMessageBuilder::<Ipv6Addr>::new().build();
-        self.handle
-            .route()
-            .get(query)
-            .execute()
-            .try_collect()
-            .await
-            .map_err(into_io)
+        self.routes_of(AddressFamily::Inet6).await
+    }
+
+    async fn routes_of(&self, family: AddressFamily) -> io::Result<Vec<RouteMessage>> {
+        dump(|| self.handle.route().dump().match_family(family).execute()).await
+    }
+
+    /// The routing rules of a family.
+    pub(crate) async fn rules(&self, family: AddressFamily) -> io::Result<Vec<RuleMessage>> {
+        dump(|| self.handle.rule().dump().match_family(family).execute()).await
     }
 
     /// Creates a VXLAN device in external mode: each packet's metadata selects its tunnel. Learning
@@ -435,25 +410,24 @@ impl Interfaces {
     /// Passes all packets that an interface receives through the queue of an IFB device.
     pub(crate) async fn redirect_ingress(&self, index: u32, ifb: u32) -> io::Result<()> {
         const INGRESS_QDISC: u32 = 0xffff_0000;
-        self.handle
+        let device = TcMessageBuilder::with_dev(index).map_err(into_io)?;
+        let qdisc = self
+            .handle
             .qdisc()
-            .add(index.cast_signed())
-            .ingress()
-            .execute()
-            .await
-            .map_err(into_io)?;
-        let filter = self.handle.traffic_filter(index.cast_signed()).add();
-        let filter = filter
-            .parent(INGRESS_QDISC)
-            .protocol(ETH_P_ALL.to_be())
-            .redirect(ifb)
-            .map_err(into_io)?;
-        filter.execute().await.map_err(into_io)
+            .add(device.clone().ingress_qdisc().build());
+        qdisc.execute().await.map_err(into_io)?;
+        self.add_redirect(device.parent(INGRESS_QDISC), ifb).await
+    }
+
+    async fn add_redirect(&self, filter: TcMessageBuilder, to: u32) -> io::Result<()> {
+        let filter = filter.protocol(ETH_P_ALL).redirect(to).build();
+        let request = self.handle.traffic_filter().add(filter);
+        request.execute().await.map_err(into_io)
     }
 
     /// The interface with an index, if there is one.
     pub(crate) async fn by_index(&self, index: u32) -> io::Result<Option<Interface>> {
-        let mut replies = self.handle.link().get().match_index(index).execute();
+        let mut replies = self.handle.link().dump().match_ifindex(index).execute();
         match replies.try_next().await.map_err(into_io) {
             Err(error) if error.raw_os_error() == Some(nix::libc::ENODEV) => Ok(None),
             found => Ok(found?.as_ref().map(decode_interface)),
@@ -462,8 +436,10 @@ impl Interfaces {
 
     /// The interface by which the host would send to an address, if it has a route.
     pub(crate) async fn route_to_address(&self, to: IpAddr) -> io::Result<Option<Interface>> {
-        let query = route_to(to, host_prefix_len(to))?.build();
-        let Ok(Some(route)) = self.handle.route().get(query).execute().try_next().await else {
+        let query =
+            RouteMessageBuilder::<IpAddr>::new().destination_prefix(to, host_prefix_len(to));
+        let lookup = self.handle.route().lookup(query.build()).map_err(into_io)?;
+        let Ok(Some(route)) = lookup.execute().try_next().await else {
             return Ok(None);
         };
         for attribute in route.attributes {
@@ -478,10 +454,10 @@ impl Interfaces {
     /// The redirect then comes after Skep's filters, because no filter runs after it.
     pub(crate) async fn move_to_clsact(&self, index: u32, ifb: u32) -> io::Result<()> {
         const PRIORITY: u16 = 100;
+        let device = TcMessageBuilder::with_dev(index).map_err(into_io)?;
         let index = index.cast_signed();
         let kind = |name: &str| TcAttribute::Kind(name.to_owned());
-        let qdiscs = self.handle.qdisc().get().execute();
-        let qdiscs: Vec<TcMessage> = qdiscs.try_collect().await.map_err(into_io)?;
+        let qdiscs = dump(|| self.handle.qdisc().dump().execute()).await?;
         let is_ingress =
             |it: &TcMessage| it.header.index == index && it.attributes.contains(&kind("ingress"));
         let Some(ingress) = qdiscs.into_iter().find(is_ingress) else {
@@ -492,16 +468,13 @@ impl Interfaces {
         let mut qdisc = TcMessage::with_index(index);
         qdisc.header.handle = ingress.header.handle;
         qdisc.header.parent = ingress.header.parent;
-        self.request(RouteNetlinkMessage::DelQueueDiscipline(qdisc.clone()), 0)
-            .await?;
+        let removal = self.handle.qdisc().del(qdisc.clone());
+        removal.execute().await.map_err(into_io)?;
         qdisc.attributes.push(kind("clsact"));
-        self.request(RouteNetlinkMessage::NewQueueDiscipline(qdisc), NLM_F_CREATE)
-            .await?;
+        self.add_qdisc(qdisc).await?;
 
-        let filter = self.handle.traffic_filter(index).add();
-        let filter = filter.ingress().priority(PRIORITY);
-        let filter = filter.protocol(ETH_P_ALL.to_be()).redirect(ifb);
-        filter.map_err(into_io)?.execute().await.map_err(into_io)
+        self.add_redirect(device.parent_ingress().priority(PRIORITY), ifb)
+            .await
     }
 
     /// Adds a root qdisc of the kind `tbf`, see tc-tbf(8). Its queue holds two bursts.
@@ -536,24 +509,18 @@ impl Interfaces {
             TcAttribute::Kind("tbf".to_owned()),
             TcAttribute::Options(options.into()),
         ];
-        self.request(RouteNetlinkMessage::NewQueueDiscipline(qdisc), NLM_F_CREATE)
-            .await
+        self.add_qdisc(qdisc).await
     }
 
-    /// Sends a request that rtnetlink has no builder for.
-    async fn request(&self, message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
-        let mut request = NetlinkMessage::from(message);
-        request.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
-        let mut replies = self.handle.clone().request(request).map_err(into_io)?;
-        match replies.next().await.map(|reply| reply.payload) {
-            // An error message without a code is the acknowledgment.
-            Some(NetlinkPayload::Error(error)) if error.code.is_some() => Err(error.to_io()),
-            _ => Ok(()),
-        }
+    /// Adds a qdisc, or changes the one of its kind that is there.
+    async fn add_qdisc(&self, qdisc: TcMessage) -> io::Result<()> {
+        let request = self.handle.qdisc().add(qdisc);
+        let request = request.set_flags(NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE);
+        request.execute().await.map_err(into_io)
     }
 
     pub(crate) async fn set_mtu(&self, index: u32, mtu: u32) -> io::Result<()> {
-        let message = LinkUnspec::new_with_index(index).mtu(mtu).build();
+        let message = LinkUnspec::new_with_ifindex(index).mtu(mtu).build();
         self.handle
             .link()
             .change(message)
@@ -564,7 +531,7 @@ impl Interfaces {
 
     /// Sets the MTU and the GSO sizes of an end of a pod's pair.
     pub(crate) async fn resize(&self, index: u32, mtu: u32, gso: GsoMax) -> io::Result<()> {
-        let mut message = LinkUnspec::new_with_index(index).mtu(mtu).build();
+        let mut message = LinkUnspec::new_with_ifindex(index).mtu(mtu).build();
         // Unlike a new interface, this one may have larger sizes that must be reset.
         let [v6, v4] = [gso.v6, gso.v4].map(|size| size.max(GSO_MAX_DEFAULT));
         message.attributes.extend([
@@ -586,10 +553,13 @@ impl Interfaces {
         address: IpAddr,
         mac: Mac,
     ) -> io::Result<()> {
-        let request = self.handle.neighbours().add(index, address);
-        request
-            .link_layer_address(&mac.0)
-            .replace()
+        let entry = NeighbourMessageBuilder::new()
+            .ifindex(index)
+            .destination(address)
+            .link_layer_address(&mac.0);
+        self.handle
+            .neighbour()
+            .replace(entry.build())
             .execute()
             .await
             .map_err(into_io)
@@ -603,7 +573,8 @@ impl Interfaces {
         let query =
             RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(Ipv6Addr::UNSPECIFIED, 128);
         let query = query.output_interface(index).build();
-        let mut found = std::pin::pin!(self.handle.route().get(query).execute());
+        let lookup = self.handle.route().lookup(query).map_err(into_io)?;
+        let mut found = std::pin::pin!(lookup.execute());
         let route = match found.try_next().await {
             Ok(route) => route,
             // There is none, or the host has no IPv6.
@@ -623,15 +594,7 @@ impl Interfaces {
 
     /// The default route's interface.
     pub(crate) async fn uplink(&self) -> io::Result<Option<Interface>> {
-        let query = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let routes: Vec<_> = self
-            .handle
-            .route()
-            .get(query)
-            .execute()
-            .try_collect()
-            .await
-            .map_err(into_io)?;
+        let routes = self.routes_of(AddressFamily::Inet).await?;
         let default = routes
             .iter()
             .find(|route| route.header.destination_prefix_length == 0);
@@ -659,11 +622,46 @@ impl Drop for Interfaces {
     }
 }
 
-/// A route to a prefix.
-pub(crate) fn route_to(to: IpAddr, len: u8) -> io::Result<RouteMessageBuilder<IpAddr>> {
-    RouteMessageBuilder::<IpAddr>::new()
-        .destination_prefix(to, len)
-        .map_err(io::Error::other)
+/// A unicast route to a prefix, in the main table.
+pub(crate) fn route_to(to: IpAddr, len: u8) -> RouteMessageBuilder<IpAddr> {
+    RouteMessageBuilder::<IpAddr>::new_static().destination_prefix(to, len)
+}
+
+/// Runs a netlink connection until it ends. Its requests and events then fail too.
+pub(crate) async fn serve(connection: Connection<RouteNetlinkMessage>) {
+    if let Err(error) = connection.await {
+        tracing::warn!(%error, "netlink connection failed");
+    }
+}
+
+/// Collects a dump. Skips the objects that cannot be decoded, as other programs add any kind.
+async fn dump<T, S>(request: impl Fn() -> S) -> io::Result<Vec<T>>
+where
+    S: Stream<Item = Result<T, rtnetlink::Error>>,
+{
+    use rtnetlink::Error::{IncompleteDump, NetlinkError, NetlinkProtoError};
+
+    let is_decoded = |reply: &Result<T, _>| {
+        std::future::ready(!matches!(
+            reply,
+            Err(NetlinkProtoError(MalformedMessage { .. }))
+        ))
+    };
+    // A change interrupts a dump, and the socket is then busy until the rest of that has arrived.
+    let is_transient = |error: &rtnetlink::Error| match error {
+        NetlinkError(message) => message.to_io().kind() == io::ErrorKind::ResourceBusy,
+        other => matches!(other, IncompleteDump),
+    };
+
+    let mut retries = 0..DUMP_RETRIES;
+    loop {
+        match request().filter(is_decoded).try_collect().await {
+            Err(error) if is_transient(&error) && retries.next().is_some() => {
+                tokio::time::sleep(DUMP_RETRY_DELAY).await;
+            }
+            collected => return collected.map_err(into_io),
+        }
+    }
 }
 
 /// The prefix length of a single address.
@@ -706,7 +704,7 @@ fn decode_interface(message: &LinkMessage) -> Interface {
     // Packets keep outer headers at other tunnels, such as those of IPsec and of multipoint GRE.
     let has_known_header = match kind.as_deref() {
         Some("ipip" | "sit" | "ip6tnl") => true,
-        Some("gre") => message.header.flags.contains(LinkFlags::Pointopoint),
+        Some("gre") => message.header.flags.contains(LinkFlags::PointToPoint),
         Some("xfrm" | "ifb") => false,
         _ => matches!(
             message.header.link_layer_type,

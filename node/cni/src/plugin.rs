@@ -36,7 +36,6 @@ pub fn is_plugin(argv0: &OsStr) -> bool {
 }
 
 /// Runs the plugin and returns its exit code.
-#[must_use]
 pub fn plugin_main() -> ExitCode {
     let (code, output) = match run() {
         Ok(output) => (ExitCode::SUCCESS, output),

@@ -11,12 +11,12 @@ use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteIp6Tunnel, RouteIp6TunnelFlags, RouteIpTunnel,
+    RouteAddress, RouteAttribute, RouteIp6Tunnel, RouteIpTunnel, RouteIpTunnelFlags,
     RouteLwTunnelEncap, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use skep_netmodel::{Hop, RouteSpec};
 
-use crate::interface::{Interfaces, route_to};
+use crate::interface::{Interfaces, route_to, serve};
 use crate::netns::Netns;
 use crate::network::Network;
 use crate::overlay::OVERLAY;
@@ -76,9 +76,11 @@ impl Network {
             .run(move || rtnetlink::new_multicast_connection(&groups))
             .await?;
         let losses = events
-            .filter(|(event, _)| std::future::ready(may_follow_loss(event)))
+            .filter(|event| {
+                std::future::ready(event.as_ref().is_ok_and(|(it, _)| may_follow_loss(it)))
+            })
             .map(drop);
-        Ok(losses.take_until(connection).boxed())
+        Ok(losses.take_until(serve(connection)).boxed())
     }
 
     /// Replaces all of our routes to other nodes' pods with these, and restores those to local
@@ -153,16 +155,16 @@ impl Network {
 
     fn route(&self, spec: &RouteSpec, overlay: Option<u32>, vni: u32) -> io::Result<RouteMessage> {
         let to = spec.prefix.network();
-        let mut route = route_to(to, spec.prefix.prefix_len())?.protocol(PROTOCOL);
+        let mut route = route_to(to, spec.prefix.prefix_len()).protocol(PROTOCOL);
         if let Some(source) = self.node_ip(to)
             && spec.hop != Hop::Unreachable
         {
-            route = route.pref_source(source).map_err(io::Error::other)?;
+            route = route.pref_source(source);
         }
 
         let route = match spec.hop {
             Hop::Unreachable => route.kind(RouteType::Unreachable),
-            Hop::Via(node) => route.gateway(node).map_err(io::Error::other)?,
+            Hop::Via(node) => route.gateway(node),
             Hop::Tunnel(node) => {
                 let missing =
                     || io::Error::new(io::ErrorKind::NotFound, format!("no device {OVERLAY}"));
@@ -193,7 +195,7 @@ impl Network {
                             RouteIp6Tunnel::Destination(remote),
                             RouteIp6Tunnel::Source(local),
                             // The receiver drops UDP over IPv6 without a checksum (RFC 8200, 8.1).
-                            RouteIp6Tunnel::Flags(RouteIp6TunnelFlags::Checksum),
+                            RouteIp6Tunnel::Flags(RouteIpTunnelFlags::Checksum),
                         ])
                     }
                 }

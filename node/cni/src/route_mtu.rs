@@ -6,7 +6,8 @@ use std::net::Ipv6Addr;
 use ipnet::Ipv6Net;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteNextHopAttribute,
+    RouteType,
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use skep_netmodel::{NextHop, RouteMtu, plan_route_mtus};
@@ -67,7 +68,7 @@ fn decode(route: &RouteMessage) -> Option<Vec<(Table, RouteMtu)>> {
                 hops.extend(
                     paths
                         .iter()
-                        .map(|path| (path.interface_index, gateway(&path.attributes))),
+                        .map(|path| (path.interface_index, path_gateway(&path.attributes))),
                 );
             }
             _ => {}
@@ -91,6 +92,13 @@ fn decode(route: &RouteMessage) -> Option<Vec<(Table, RouteMtu)>> {
 fn gateway(attributes: &[RouteAttribute]) -> Option<Ipv6Addr> {
     attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Gateway(RouteAddress::Inet6(gateway)) => Some(*gateway),
+        _ => None,
+    })
+}
+
+fn path_gateway(attributes: &[RouteNextHopAttribute]) -> Option<Ipv6Addr> {
+    attributes.iter().find_map(|attribute| match attribute {
+        RouteNextHopAttribute::Gateway(RouteAddress::Inet6(gateway)) => Some(*gateway),
         _ => None,
     })
 }

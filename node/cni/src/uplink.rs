@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::custom_routing::Routing;
-use crate::interface::{Interface, Interfaces};
+use crate::interface::{Interface, Interfaces, serve};
 use crate::netns::Netns;
 use crate::pod_interface::HOST_PREFIX;
 use crate::route_mtu::{may_change_mtus, observe_route_mtus};
@@ -93,7 +93,7 @@ impl Uplinks {
         let (connection, _, mut events) = node
             .run(|| rtnetlink::new_multicast_connection(&EVENTS))
             .await?;
-        let reader = tokio::spawn(connection);
+        let reader = tokio::spawn(serve(connection));
         let interfaces = Interfaces::connect(&node).await?;
 
         let mut ignored = BTreeSet::new();
@@ -115,6 +115,7 @@ impl Uplinks {
                 // One read covers all pending events, and those that the kernel dropped.
                 for (event, _) in
                     std::iter::successors(Some(first), |_| events.next().now_or_never().flatten())
+                        .flatten()
                 {
                     if may_change_devices(&event) {
                         device_sender.send_replace(());

@@ -9,17 +9,17 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use futures::TryStreamExt as _;
+
 use nl_wireguard::{
     WireguardHandle, WireguardIpAddress, WireguardParsed, WireguardParsedDeviceFlags,
     WireguardParsedPeerFlags, WireguardPeerParsed,
 };
-use rtnetlink::packet_route::IpProtocol;
 use rtnetlink::packet_route::route::{
     RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RulePortRange};
-use rtnetlink::{IpVersion, LinkWireguard};
+use rtnetlink::packet_route::{AddressFamily, IpProtocol};
+use rtnetlink::{LinkWireguard, RuleMessageBuilder};
 use skep_netmodel::{WIREGUARD_DEVICES, WireGuardPeer, WireGuardSpec, wireguard_ports};
 use tokio::task::JoinHandle;
 
@@ -217,7 +217,7 @@ impl WireGuard {
             if status.routes.get(&endpoint) == Some(&device) {
                 continue;
             }
-            let route = route(endpoint, host_prefix_len(endpoint))?
+            let route = route(endpoint, host_prefix_len(endpoint))
                 .output_interface(self.devices[device])
                 .scope(RouteScope::Link);
             if let Err(error) = self.interfaces.replace_route(route.build()).await {
@@ -228,7 +228,7 @@ impl WireGuard {
         for &endpoint in status.routes.keys() {
             if !spec.routes.contains_key(&endpoint) {
                 // In a deletion, this scope matches a route of any scope.
-                let route = route(endpoint, host_prefix_len(endpoint))?.scope(RouteScope::NoWhere);
+                let route = route(endpoint, host_prefix_len(endpoint)).scope(RouteScope::Nowhere);
                 self.interfaces.remove_route(route.build()).await?;
             }
         }
@@ -255,7 +255,7 @@ impl WireGuard {
         } else {
             Ipv6Addr::UNSPECIFIED.into()
         };
-        let unreachable = route(any, 0)?.kind(RouteType::Unreachable).build();
+        let unreachable = route(any, 0).kind(RouteType::Unreachable).build();
         let family = unreachable.header.address_family;
         if is_required {
             let routes = own_routes(&self.interfaces).await?;
@@ -270,30 +270,25 @@ impl WireGuard {
             self.interfaces.remove_route(unreachable).await?;
         }
 
-        let ports = RuleAttribute::DestinationPortRange(RulePortRange {
-            start: port,
-            end: port,
-        });
-        let mut rule = self
-            .interfaces
-            .handle
-            .rule()
-            .add()
+        let ports = RuleAttribute::DestinationPortRange(RulePortRange::new(port, port));
+        let mut rule = RuleMessageBuilder::<IpAddr>::new()
             .table_id(TABLE.into())
             .priority(TABLE.into())
-            .action(RuleAction::ToTable);
-        rule.message_mut().header.family = family;
-        rule.message_mut().attributes.extend([
+            .action(RuleAction::ToTable)
+            .build();
+        rule.header.family = family;
+        rule.attributes.extend([
             RuleAttribute::Protocol(PROTOCOL),
             // IPv6 forwards a neighbor's packet even if it has the node's source address.
-            RuleAttribute::Iifname("lo".to_owned()),
+            RuleAttribute::IifName("lo".to_owned()),
             RuleAttribute::IpProtocol(IpProtocol::Udp),
             ports.clone(),
         ]);
 
         // The new rule is added before the old ones go, so that no packet leaves unencrypted in
         // between.
-        match rule.execute().await.map_err(into_io) {
+        let request = self.interfaces.handle.rule().add(rule);
+        match request.execute().await.map_err(into_io) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => remove_rules(&self.interfaces, Some(&ports)).await,
         }
@@ -357,15 +352,8 @@ pub async fn remove_wireguard() -> io::Result<()> {
 
 /// Removes the routing table's rules, except those with the attribute `kept`.
 async fn remove_rules(interfaces: &Interfaces, kept: Option<&RuleAttribute>) -> io::Result<()> {
-    for family in [IpVersion::V4, IpVersion::V6] {
-        let rules: Vec<_> = interfaces
-            .handle
-            .rule()
-            .get(family)
-            .execute()
-            .try_collect()
-            .await
-            .map_err(into_io)?;
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        let rules = interfaces.rules(family).await?;
         let is_stale = |attributes: &[RuleAttribute]| {
             attributes.contains(&RuleAttribute::Protocol(PROTOCOL))
                 && kept.is_none_or(|kept| !attributes.contains(kept))
@@ -401,8 +389,8 @@ fn explain_missing_module(error: io::Error) -> io::Error {
     }
 }
 
-fn route(to: IpAddr, len: u8) -> io::Result<rtnetlink::RouteMessageBuilder<IpAddr>> {
-    Ok(route_to(to, len)?.table_id(TABLE.into()).protocol(PROTOCOL))
+fn route(to: IpAddr, len: u8) -> rtnetlink::RouteMessageBuilder<IpAddr> {
+    route_to(to, len).table_id(TABLE.into()).protocol(PROTOCOL)
 }
 
 async fn own_routes(interfaces: &Interfaces) -> io::Result<Vec<RouteMessage>> {

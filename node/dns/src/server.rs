@@ -40,7 +40,6 @@ struct Server {
 }
 
 /// Runs the DNS server until SIGTERM, and returns its exit code.
-#[must_use]
 pub fn server_main() -> ExitCode {
     skep_handover::detach(NAME);
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -41,7 +41,6 @@ struct Server {
 }
 
 /// Runs the proxy until it has been replaced or stopped, and returns its exit code.
-#[must_use]
 pub fn server_main() -> ExitCode {
     skep_handover::detach(NAME);
     let Err(error) = run() else {

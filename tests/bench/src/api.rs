@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use http::Method;
-use rustls::crypto::ring::default_provider;
 use rustls::{ClientConfig, RootCertStore};
 use skep_benchmark::{Plot, PlotKind, Results, Turns, Unit, World};
 use skep_testkit::{Process, free_ports};
@@ -102,7 +101,7 @@ impl Peer {
         )?;
         let mut roots = RootCertStore::empty();
         roots.add(cert.der().clone())?;
-        let tls = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        let tls = ClientConfig::builder_with_provider(Arc::new(skep_tls::provider()))
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();

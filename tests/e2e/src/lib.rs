@@ -5,6 +5,9 @@
 mod lines;
 mod turn;
 
+// Only the tests use it: see Cargo.toml.
+use fantoccini as _;
+
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -15,7 +15,6 @@ use hyper::header::HOST;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use rustls::ServerConfig;
-use rustls::crypto::ring;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
@@ -49,11 +48,7 @@ impl Files {
         let chain = fs::read(self.0.join("tls.crt")).context("read the certificate")?;
         let chain = CertificateDer::pem_slice_iter(&chain).collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_file(self.0.join("tls.key"))?;
-        Ok(CertifiedKey::from_der(
-            chain,
-            key,
-            &ring::default_provider(),
-        )?)
+        Ok(CertifiedKey::from_der(chain, key, &skep_tls::provider())?)
     }
 }
 
@@ -70,7 +65,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, args.port))
         .await
         .context("bind the port for HTTPS")?;
-    let tls = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let tls = ServerConfig::builder_with_provider(Arc::new(skep_tls::provider()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(Files(args.certificate.clone())));

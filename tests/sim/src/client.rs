@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Sends one request after another.
 pub(crate) async fn run(cluster: Arc<Cluster>, history: Arc<History>, client: u64) {
     let mut last_seen = None;
-    for number in 0u64.. {
+    for number in 0..u64::MAX {
         tokio::time::sleep(cluster.random().millis(1..400)).await;
         let (Some(key), Some(life)) = (
             cluster.random().pick(&KEYS),

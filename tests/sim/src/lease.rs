@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Uses one lease after another.
 pub(crate) async fn run(cluster: Arc<Cluster>, invariants: Arc<Invariants>) {
-    for id in 1i64.. {
+    for id in 1..i64::MAX {
         tokio::time::sleep(cluster.random().millis(1..500)).await;
         if let Err(detail) = use_lease(&cluster, id).await {
             invariants.report(Violation::of("no lease ends early")(format!(

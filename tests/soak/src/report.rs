@@ -276,7 +276,7 @@ impl Report {
 fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
     let mut table = Table::new();
     table
-        .load_preset(presets::NOTHING)
+        .load_style(presets::NOTHING)
         .set_header(header)
         .add_rows(rows);
     table.trim_fmt()

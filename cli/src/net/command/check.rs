@@ -148,7 +148,7 @@ pub(crate) async fn run(cx: &Context, args: &CheckArgs) -> Result<ExitCode> {
         || "all namespaces".to_owned(),
         |name| format!("namespace {name}"),
     );
-    cx.out.print(&findings, || {
+    let _success = cx.out.print(&findings, || {
         if cx.out.is_wide() {
             columns(&findings)
         } else {

@@ -161,7 +161,7 @@ pub(crate) async fn run(cx: &Context, args: &DiffArgs) -> Result<ExitCode> {
 
     ensure!(is_compared, "no node could be compared");
     let changes = cx.out.sorted(changes)?;
-    cx.out.print(&changes, || text(&changes))?;
+    let _success = cx.out.print(&changes, || text(&changes))?;
     Ok(if changes.is_empty() {
         ExitCode::SUCCESS
     } else {

@@ -87,7 +87,7 @@ pub(crate) async fn run(cx: &Context, args: &ExplainArgs) -> Result<ExitCode> {
             .chain(legs)
             .chain(onward.iter().flatten().cloned()),
     );
-    cx.out.one(&legs, |legs| Text::Plain(text(legs)))?;
+    let _success = cx.out.one(&legs, |legs| Text::Plain(text(legs)))?;
     if let Err(error) = onward {
         warn(&format!(
             "failed to follow the request through the ingress proxy: {}",

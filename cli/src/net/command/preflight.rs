@@ -87,7 +87,7 @@ pub(crate) async fn run(cx: &Context, args: &PreflightArgs) -> Result<ExitCode> 
         findings: findings.into_sorted(),
     };
 
-    cx.out.print(&report, || text(&report, cx.out.is_wide()))?;
+    let _success = cx.out.print(&report, || text(&report, cx.out.is_wide()))?;
     Ok(ExitCode::from(u8::from(
         report
             .findings

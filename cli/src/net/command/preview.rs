@@ -75,7 +75,7 @@ pub(crate) async fn preview(cx: &Context, args: &PreviewArgs) -> Result<ExitCode
         !(is_partial && denied.is_empty()),
         "no result, because not all connections were checked"
     );
-    cx.out.rows(&denied, denied_table)?;
+    let _success = cx.out.rows(&denied, denied_table)?;
     Ok(if denied.is_empty() {
         ExitCode::SUCCESS
     } else {

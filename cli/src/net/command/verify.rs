@@ -19,11 +19,11 @@ pub(crate) async fn run(cx: &Context, repair: bool, yes: bool) -> Result<ExitCod
     let found = cx
         .collect::<v1::Difference>(async |source| source.get("verify", &[]).await)
         .await?;
-    cx.show(&found, ebpf::differences)?;
+    let _success = cx.show(&found, ebpf::differences)?;
     let mut differences = found.rows;
     if repair && !differences.is_empty() && (yes || confirm()?) {
         differences = cx.source().await?.repair().await?;
-        cx.out.rows(&differences, ebpf::differences)?;
+        let _success = cx.out.rows(&differences, ebpf::differences)?;
     }
 
     Ok(if differences.is_empty() {

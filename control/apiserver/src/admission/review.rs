@@ -137,7 +137,7 @@ impl<'a> Review<'a> {
             authorizer: &user,
         };
         match conditions.matches(&input) {
-            Ok(matches) => Ok(Some(version).filter(|_| matches)),
+            Ok(matches) => Ok(matches.then_some(version)),
             Err(why) => Err(self.attributes.forbidden(&why)),
         }
     }

@@ -217,7 +217,7 @@ fn identity(dir: &Path, user: &User) -> Result<Option<Arc<dyn ResolvesClientCert
     let chain = chain.map_err(|error| format!("client-certificate: {error}"))?;
     let key =
         PrivateKeyDer::from_pem_slice(&key).map_err(|error| format!("client-key: {error}"))?;
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = skep_tls::provider();
     let certified = CertifiedKey::from_der(chain, key, &provider)
         .map_err(|error| format!("client-key: {error}"))?;
     Ok(Some(Arc::new(SingleCertAndKey::from(certified))))

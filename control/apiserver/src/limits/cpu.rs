@@ -137,7 +137,7 @@ impl Usage {
         };
         let _always = self
             .paid_at_ns
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, later);
         result
     }
 }

@@ -44,7 +44,7 @@ impl Extension {
     {
         let rcgen::CertifiedKey { cert, signing_key } =
             rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(skep_tls::provider());
         let tls = rustls::ServerConfig::builder_with_provider(Arc::clone(&provider));
         let tls = tls.with_safe_default_protocol_versions().unwrap();
         let tls = match client_ca {

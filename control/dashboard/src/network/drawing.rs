@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::graph::Link;
 
@@ -27,7 +27,7 @@ type Links<'a> = [(&'a str, &'a str, &'a Link)];
 type Places<'a> = BTreeMap<&'a str, (usize, usize)>;
 
 /// Draws the links.
-pub(crate) fn draw(links: &Links<'_>) -> Markup {
+pub(crate) fn draw(links: &Links<'_>) -> Html {
     let places = places(links);
     let columns = places
         .values()
@@ -56,7 +56,7 @@ fn corner((column, row): (usize, usize)) -> (usize, usize) {
     (MARGIN + column * COLUMN, MARGIN + row * ROW)
 }
 
-fn line(from: (usize, usize), to: (usize, usize), link: &Link) -> Markup {
+fn line(from: (usize, usize), to: (usize, usize), link: &Link) -> Html {
     let start = corner(from);
     let end = corner(to);
     let y1 = start.1 + BOX_HEIGHT / 2;
@@ -91,7 +91,7 @@ fn line(from: (usize, usize), to: (usize, usize), link: &Link) -> Markup {
     }
 }
 
-fn workload(name: &str, place: (usize, usize)) -> Markup {
+fn workload(name: &str, place: (usize, usize)) -> Html {
     let (x, y) = corner(place);
     let (namespace, short) = name.split_once('/').unwrap_or(("", name));
     let cut = short

@@ -2,7 +2,7 @@
 
 use http::{Response, StatusCode};
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::json;
 use skep_apiserver::Body;
 
@@ -22,7 +22,7 @@ pub(super) async fn buttons(
     kind: &Kind<'_>,
     namespace: &str,
     object: &serde_json::Value,
-) -> Markup {
+) -> Html {
     let may = async |verb, subresource| {
         visit
             .api
@@ -197,7 +197,7 @@ pub(crate) async fn perform(
 }
 
 /// The notice about the last action.
-pub(super) fn notice(visit: &Visit) -> Markup {
+pub(super) fn notice(visit: &Visit) -> Html {
     let text = match visit.query.get("done") {
         "scaled" => "The number of replicas is set.",
         "restarted" => "The pods are being replaced.",

@@ -3,7 +3,7 @@
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use skep_apiserver::Body;
 
@@ -87,7 +87,7 @@ pub(crate) async fn of_kinds(
     .render(visit)
 }
 
-pub(super) fn filter(visit: &Visit, section: &Section, only: &str) -> Markup {
+pub(super) fn filter(visit: &Visit, section: &Section, only: &str) -> Html {
     html! {
         form.filter role="search" action=(format!("/ui/{}", section.path)) {
             @if let Some(namespace) = &visit.namespace { input type="hidden" name="namespace" value=(namespace); }
@@ -99,7 +99,7 @@ pub(super) fn filter(visit: &Visit, section: &Section, only: &str) -> Markup {
 }
 
 /// Links to the next page and to the first one.
-fn more(visit: &Visit, section: &Section, kind: &Kind<'_>, table: &Table) -> Markup {
+fn more(visit: &Visit, section: &Section, kind: &Kind<'_>, table: &Table) -> Html {
     let page = format!("/ui/{}", section.path);
     let at = |start: &str| visit.link_with(&page, &[("kind", kind.plural), ("from", start)]);
     html! {

@@ -10,7 +10,7 @@ use futures::{Stream, StreamExt};
 use http::{Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use maud::{Markup, html};
+use maud::{Html, html};
 use skep_apiserver::Body;
 use tokio::time::MissedTickBehavior;
 
@@ -112,7 +112,7 @@ fn view(
         graph, problems, ..
     }: &Seen,
     namespace: &str,
-) -> Markup {
+) -> Html {
     let (mut links, others) = graph.shown();
     let belongs = |name: &str| namespace.is_empty() || name.split('/').next() == Some(namespace);
     links.retain(|(from, to, _)| belongs(from) || belongs(to));
@@ -150,7 +150,7 @@ fn view(
     }
 }
 
-fn or_none(text: Option<&str>) -> Markup {
+fn or_none(text: Option<&str>) -> Html {
     html! { @match text { Some(text) => (text), None => span.none { "–" } } }
 }
 

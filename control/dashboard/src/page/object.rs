@@ -8,7 +8,7 @@ mod kernel;
 use futures::future::OptionFuture;
 use http::Response;
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use skep_apiserver::Body;
 
@@ -38,7 +38,7 @@ pub(crate) async fn show(
             .api
             .table(&format!(
                 "{}{select}",
-                PODS.list_path(Some(namespace).filter(|_| kind.namespaced))
+                PODS.list_path(kind.namespaced.then_some(namespace))
             ))
             .await
     }));
@@ -89,13 +89,7 @@ pub(crate) async fn show(
 }
 
 /// The header: name, back link, and tabs.
-pub(crate) fn head(
-    visit: &Visit,
-    kind: &Kind<'_>,
-    namespace: &str,
-    name: &str,
-    tab: &str,
-) -> Markup {
+pub(crate) fn head(visit: &Visit, kind: &Kind<'_>, namespace: &str, name: &str, tab: &str) -> Html {
     let page = kind.page_path(namespace, name);
     let mut tabs = vec![("", "Overview"), ("yaml", "YAML")];
     if kind.plural == PODS.plural {
@@ -190,7 +184,7 @@ async fn events(visit: &Visit, kind: &Kind<'_>, object: &Value) -> Option<Table>
     Some(events)
 }
 
-fn conditions(object: &Value) -> Markup {
+fn conditions(object: &Value) -> Html {
     let conditions = object["status"]["conditions"]
         .as_array()
         .map(Vec::as_slice)
@@ -224,7 +218,7 @@ fn conditions(object: &Value) -> Markup {
 }
 
 /// A state with its colour.
-fn state(text: &str) -> Markup {
+fn state(text: &str) -> Html {
     html! { span.state.(Tone::of_state(text).class()) { (text) } }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 use http::Response;
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use skep_apiserver::Body;
 use skep_registry::human_duration;
 
@@ -63,7 +63,7 @@ pub(crate) async fn show(visit: &Visit) -> Response<Body> {
 }
 
 /// Objects that need attention.
-fn problems(visit: &Visit, allowed: &[&Kind<'_>], now: Timestamp) -> Markup {
+fn problems(visit: &Visit, allowed: &[&Kind<'_>], now: Timestamp) -> Html {
     let found = allowed.iter().filter(|kind| kind.plural != EVENTS.plural);
     let namespace = visit.namespace.as_deref();
     let found = found.map(|kind| {
@@ -103,7 +103,7 @@ fn line(
     (namespace, name): &Key,
     problem: &Problem,
     now: Timestamp,
-) -> Markup {
+) -> Html {
     html! {
         span.state.bad { (problem.reason) }
         span.object {
@@ -116,7 +116,7 @@ fn line(
 }
 
 /// A kind's object count, by state. Empty for unused kinds.
-fn tile(visit: &Visit, kind: &Kind<'_>) -> Markup {
+fn tile(visit: &Visit, kind: &Kind<'_>) -> Html {
     let counts = visit
         .summary
         .counts(kind.plural, visit.namespace.as_deref());
@@ -139,7 +139,7 @@ fn tile(visit: &Visit, kind: &Kind<'_>) -> Markup {
 }
 
 /// The proportions of the states, as a bar.
-fn bar(counts: &BTreeMap<&'static str, usize>, total: usize) -> Markup {
+fn bar(counts: &BTreeMap<&'static str, usize>, total: usize) -> Html {
     let mut start = 0;
     let parts = counts.iter().map(|(class, count)| {
         start += count;
@@ -154,7 +154,7 @@ fn bar(counts: &BTreeMap<&'static str, usize>, total: usize) -> Markup {
 }
 
 /// The latest events that are warnings.
-fn warnings(visit: &Visit, now: Timestamp) -> Markup {
+fn warnings(visit: &Visit, now: Timestamp) -> Html {
     let (count, warnings) =
         visit
             .summary
@@ -191,7 +191,7 @@ fn warnings(visit: &Visit, now: Timestamp) -> Markup {
 }
 
 /// How long ago something was, as `kubectl` prints it.
-pub(super) fn age(time: Option<Timestamp>, now: Timestamp) -> Markup {
+pub(super) fn age(time: Option<Timestamp>, now: Timestamp) -> Html {
     html! {
         @if let Some(time) = time {
             time datetime=(time) title=(time) { (human_duration((now.as_second() - time.as_second()).max(0))) }

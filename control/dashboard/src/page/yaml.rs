@@ -1,7 +1,7 @@
 //! An object as YAML, for viewing and editing.
 
 use http::{Response, StatusCode};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use skep_apiserver::Body;
 
@@ -66,7 +66,7 @@ fn page(
     visit: &Visit,
     kind: &Kind<'_>,
     (namespace, name): (&str, &str),
-    content: &Markup,
+    content: &Html,
 ) -> Response<Body> {
     let content = html! { (head(visit, kind, namespace, name, "yaml")) (content) };
     Page {
@@ -77,7 +77,7 @@ fn page(
     .render(visit)
 }
 
-fn editor(visit: &Visit, text: &str, refusal: Option<&ApiError>, can_save: bool) -> Markup {
+fn editor(visit: &Visit, text: &str, refusal: Option<&ApiError>, can_save: bool) -> Html {
     html! {
         @if let Some(error) = refusal { p.problem role="alert" { (error.message) } }
         form.editor method="post" action=(visit.link("yaml")) {

@@ -156,7 +156,7 @@ fn pod_fact(
                 ..Problem::default()
             };
             // The Job starts another pod, or reports the failure itself.
-            return fact("Failed", Some(problem).filter(|_| !of_job));
+            return fact("Failed", (!of_job).then_some(problem));
         }
         _ => {}
     }

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use rustls::crypto::ring::default_provider;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -210,7 +209,7 @@ impl Credentials {
                     .flatten()
                     .collect();
                 let key = PrivateKeyDer::from_pem_slice(&read(key)?).map_err(io::Error::other)?;
-                let certified = CertifiedKey::from_der(chain, key, &default_provider())
+                let certified = CertifiedKey::from_der(chain, key, &skep_tls::provider())
                     .map_err(io::Error::other)?;
                 Some(Arc::new(SingleCertAndKey::from(certified)) as _)
             }

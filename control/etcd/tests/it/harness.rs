@@ -105,7 +105,7 @@ fn mutual_tls(dir: &Path) -> ServerConfig {
     }
     let mut roots = RootCertStore::empty();
     roots.add(ca.der().clone()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(skep_tls::provider());
     let verifier =
         WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
             .build()

@@ -8,7 +8,6 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
 use proptest::prelude::*;
-use prost::Message as _;
 use serde_json::{Value, json};
 use skep_apiserver::ObjectChange;
 use skep_netmodel::reference::{self, Cluster, Party, Target};

@@ -6,7 +6,6 @@ use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
-use rustls::crypto::ring::default_provider;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
@@ -67,7 +66,7 @@ impl Pki {
 
     /// Accepts clients without a certificate, so that the store has to refuse them.
     pub(crate) fn server(&self) -> Arc<ServerConfig> {
-        let provider = Arc::new(default_provider());
+        let provider = Arc::new(skep_tls::provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(
             Arc::new(self.roots()),
             Arc::clone(&provider),
@@ -95,7 +94,7 @@ impl Pki {
     }
 
     fn trusting(&self) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
-        let config = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+        let config = ClientConfig::builder_with_provider(Arc::new(skep_tls::provider()));
         config
             .with_safe_default_protocol_versions()
             .unwrap()

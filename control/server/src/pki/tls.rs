@@ -9,7 +9,6 @@ use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
-use rustls::crypto::ring::default_provider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
@@ -47,7 +46,7 @@ impl CertificateAuthority {
         servers: &Arc<Self>,
         issue: impl Fn(&CertificateAuthority) -> Result<Identity> + Send + Sync + 'static,
     ) -> Result<Arc<ClientConfig>> {
-        let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        let mut config = ClientConfig::builder_with_provider(Arc::new(skep_tls::provider()))
             .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(Arc::clone(servers) as _)
@@ -68,8 +67,11 @@ pub(super) fn server_verifier(bundle_pem: &str) -> Result<Arc<WebPkiServerVerifi
         roots.add(certificate.context("parse a CA certificate")?)?;
     }
     Ok(
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider()))
-            .build()?,
+        WebPkiServerVerifier::builder_with_provider(
+            Arc::new(roots),
+            Arc::new(skep_tls::provider()),
+        )
+        .build()?,
     )
 }
 

@@ -259,7 +259,7 @@ fn a_syn_gets_a_cookie_and_its_ack_becomes_a_syn() {
 
         let first = Segment {
             options: LINUX.into(),
-            ..syn.clone()
+            ..syn
         };
         let handshake = cookie_syn_ack(COOKIE, CLIENT_SEQ, 1_410);
         assert_eq!(written(first, handshake), answer.bytes());

@@ -260,7 +260,7 @@ fn plan_lru_slots(inspector: &Inspector) -> Result<[[u32; 2]; LruMap::COUNT], Er
     let cpus = aya::util::nr_cpus()
         .map_err(|(_, error)| error)
         .context(|| "count the CPUs".to_owned())?;
-    let spare = FREE_PER_CPU * (cpus as u32 + 1);
+    let spare = FREE_PER_CPU * (cpus.get() + 1);
 
     let maps = &inspector.maps;
     let capacities = [

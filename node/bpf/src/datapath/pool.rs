@@ -124,7 +124,8 @@ fn clear(map: MapData) -> io::Result<()> {
         MapType::SkStorage => Ok(()),
         MapType::Array => sys::zero_all(fd, 1),
         MapType::PerCpuArray => {
-            sys::zero_all(fd, aya::util::nr_cpus().map_err(|(_, error)| error)?)
+            let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
+            sys::zero_all(fd, cpus.get() as usize)
         }
         MapType::RingBuf => {
             let mut ring = RingBuf::try_from(Map::RingBuf(map)).map_err(io::Error::other)?;

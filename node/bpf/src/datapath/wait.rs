@@ -6,7 +6,7 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
 use etherparse::checksum::Sum16BitWords;
-use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage::{DelLink, NewLink, NewRoute, SetLink};
 use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder};
 use skep_abi::{Ip, PROTO_TCP, TUNNEL_MAC, WAITING};
@@ -16,7 +16,7 @@ use crate::datapath::Datapath;
 use crate::error::{Context as _, Error};
 use crate::inspect::waiting::{WaitingPacket, WaitingPackets};
 use crate::kernel::interface::interface_index;
-use crate::kernel::netlink::Netlink;
+use crate::kernel::netlink::RouteNetlink;
 use crate::kernel::ring::watch_ring;
 use crate::kernel::sys;
 use crate::loader::attach::{WAIT_DEVICES, ensure_wait_link, wait_interface};
@@ -95,15 +95,15 @@ pub fn remove_wait_device() -> Result<(), Error> {
     let Ok(ifindex) = interface_index(WAIT_DEVICES[0]) else {
         return Ok(());
     };
-    let removed = Netlink::route()
-        .and_then(|mut it| it.call(DelLink(LinkUnspec::new_with_index(ifindex).build()), 0));
+    let removed = RouteNetlink::open()
+        .and_then(|mut it| it.call(DelLink(LinkUnspec::new_with_ifindex(ifindex).build()), 0));
     removed
         .map(drop)
         .context(|| format!("remove interface {}", WAIT_DEVICES[0]))
 }
 
 fn ensure_pair() -> io::Result<()> {
-    let mut netlink = Netlink::route()?;
+    let mut netlink = RouteNetlink::open()?;
     let [near, far] = WAIT_DEVICES;
     created(netlink.call(
         NewLink(LinkVeth::new(near, far).build()),
@@ -123,14 +123,13 @@ fn ensure_pair() -> io::Result<()> {
 }
 
 fn ensure_route(own: Ip, ifindex: u32) -> io::Result<()> {
-    let route = RouteMessageBuilder::<IpAddr>::new()
+    let route = RouteMessageBuilder::<IpAddr>::new_static()
         .destination_prefix(
             own.wait_address().into(),
             if own.is_v4() { 32 } else { 128 },
         )
-        .and_then(|route| route.pref_source(own.into()))
-        .map_err(io::Error::other)?;
-    created(Netlink::route()?.call(
+        .pref_source(own.into());
+    created(RouteNetlink::open()?.call(
         NewRoute(route.output_interface(ifindex).build()),
         NLM_F_CREATE | NLM_F_EXCL,
     ))

@@ -7,23 +7,21 @@ use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::path::Path;
 use std::{fs, io};
 
+use netlink_packet_core::NLM_F_CREATE;
 use parking_lot::Mutex;
-use rtnetlink::packet_core::NLM_F_CREATE;
-use rtnetlink::packet_route::RouteNetlinkMessage::{
-    DelTrafficFilter, GetTrafficFilter, NewQueueDiscipline, NewTrafficFilter,
-};
+use rtnetlink::packet_route::RouteNetlinkMessage::{DelFilter, GetFilter, NewFilter, NewQdisc};
 use rtnetlink::packet_route::tc::{
     TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
 };
 
-use super::netlink::Netlink;
+use super::netlink::RouteNetlink;
 
 /// Tells Skep's filters from others with the same priority.
 const HANDLE: u32 = 0x736b;
 
 /// The filters of the network namespace that this was opened in.
 #[derive(Debug)]
-pub(crate) struct Clsact(Mutex<Netlink>);
+pub(crate) struct Clsact(Mutex<RouteNetlink>);
 
 /// A filter of Skep.
 #[derive(Clone, Copy, Debug)]
@@ -85,23 +83,20 @@ impl Filter {
 
 impl Clsact {
     pub(crate) fn open() -> io::Result<Self> {
-        Netlink::route().map(Mutex::new).map(Self)
+        RouteNetlink::open().map(Mutex::new).map(Self)
     }
 
     /// Adds the qdisc, unless the interface has it. Fails with `EINVAL` if the interface has the
     /// older `ingress` qdisc, which would accept an egress filter and run it on incoming packets.
     pub(crate) fn ensure_qdisc(&self, ifindex: u32) -> io::Result<()> {
         let mut request = message(ifindex, TcHandle::CLSACT);
-        request.header.handle = TcHandle {
-            minor: 0,
-            ..TcHandle::CLSACT
-        };
+        request.header.handle = TcHandle::new(TcHandle::CLSACT.major, 0);
         request
             .attributes
             .push(TcAttribute::Kind("clsact".to_owned()));
         self.0
             .lock()
-            .call(NewQueueDiscipline(request), NLM_F_CREATE)
+            .call(NewQdisc(request), NLM_F_CREATE)
             .map(drop)
     }
 
@@ -116,13 +111,13 @@ impl Clsact {
             .push(TcAttribute::Options(options.into()));
         self.0
             .lock()
-            .call(NewTrafficFilter(request), NLM_F_CREATE)
+            .call(NewFilter(request), NLM_F_CREATE)
             .map(drop)
     }
 
     /// Removes a filter, if it still exists. The qdisc stays, because others may use it.
     pub(crate) fn detach(&self, filter: Filter) -> io::Result<()> {
-        let delete = || self.0.lock().call(DelTrafficFilter(filter.request()), 0);
+        let delete = || self.0.lock().call(DelFilter(filter.request()), 0);
         match self
             .has(filter)
             .and_then(|has| has.then(delete).transpose())
@@ -144,14 +139,13 @@ impl Clsact {
     /// Ids of the programs of an interface's filters, in execution order.
     pub(crate) fn programs(&self, ifindex: u32, is_ingress: bool) -> io::Result<Vec<u32>> {
         let mut ids = Vec::new();
-        self.0.lock().dump(
-            GetTrafficFilter(message(ifindex, parent(is_ingress))),
-            |reply| {
-                if let NewTrafficFilter(filter) = reply {
+        self.0
+            .lock()
+            .dump(GetFilter(message(ifindex, parent(is_ingress))), |reply| {
+                if let NewFilter(filter) = reply {
                     ids.extend(filter.attributes.iter().find_map(program_id));
                 }
-            },
-        )?;
+            })?;
         Ok(ids)
     }
 }
@@ -167,14 +161,12 @@ fn program_id(attribute: &TcAttribute) -> Option<u32> {
 }
 
 const fn parent(is_ingress: bool) -> TcHandle {
-    TcHandle {
-        minor: if is_ingress {
-            TcHandle::MIN_INGRESS
-        } else {
-            TcHandle::MIN_EGRESS
-        },
-        ..TcHandle::CLSACT
-    }
+    let minor = if is_ingress {
+        TcHandle::MIN_INGRESS
+    } else {
+        TcHandle::MIN_EGRESS
+    };
+    TcHandle::new(TcHandle::CLSACT.major, minor)
 }
 
 fn message(ifindex: u32, parent: TcHandle) -> TcMessage {

@@ -5,12 +5,12 @@ use std::io;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{
     BondMode, BondPortState, InfoBond, InfoBondPort, InfoData, InfoKind, InfoPortData, InfoVlan,
-    LinkAttribute, LinkExtentMask, LinkInfo, LinkLayerType, LinkMessage, LinkXdp, MiiStatus,
+    LinkAttribute, LinkExtMask, LinkInfo, LinkLayerType, LinkMessage, LinkXdp, MiiStatus,
     VlanProtocol,
 };
 use skep_abi::Mac;
 
-use crate::kernel::netlink::Netlink;
+use crate::kernel::netlink::RouteNetlink;
 
 /// Attempts to list the devices while none is added or removed.
 const DUMPS_MAX: usize = 8;
@@ -53,10 +53,10 @@ pub(crate) enum Kind {
 /// Lists all devices.
 pub(crate) fn list_devices() -> io::Result<Vec<Device>> {
     let mut request = LinkMessage::default();
-    let skip_stats = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
+    let skip_stats = LinkAttribute::ExtMask(LinkExtMask::SkipStats);
     request.attributes.push(skip_stats);
 
-    let mut netlink = Netlink::route()?;
+    let mut netlink = RouteNetlink::open()?;
     let mut devices = Vec::new();
     // If a pod's interface is removed during a dump, the kernel may skip another device.
     for _ in 0..DUMPS_MAX {
@@ -80,7 +80,7 @@ pub(crate) fn set_mtu(ifindex: u32, mtu: u32) -> io::Result<()> {
     request.header.index = ifindex;
     request.attributes.push(LinkAttribute::Mtu(mtu));
     let request = RouteNetlinkMessage::SetLink(request);
-    Netlink::route()?.call(request, 0).map(drop)
+    RouteNetlink::open()?.call(request, 0).map(drop)
 }
 
 fn decode_device(link: LinkMessage) -> Device {

@@ -3,7 +3,7 @@
 use std::ffi::CStr;
 use std::io;
 
-use rtnetlink::packet_core::{
+use netlink_packet_core::{
     DecodeError, DefaultNla, Emitable as _, NetlinkDeserializable, NetlinkHeader,
     NetlinkSerializable, NlasIterator,
 };

@@ -3,7 +3,7 @@
 
 use std::io;
 
-use rtnetlink::packet_core::{
+use netlink_packet_core::{
     DecodeError, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable, NlasIterator,
 };
 

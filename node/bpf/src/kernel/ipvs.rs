@@ -11,7 +11,7 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use skep_abi::{Be16, PROTO_TCP, PROTO_UDP, Tuple};
 
 use crate::kernel::genetlink::{Attributes, Family};
-use crate::kernel::netlink::Netlink;
+use crate::kernel::netlink::RouteNetlink;
 
 /// The dummy interface with which kube-proxy makes the addresses of Services local.
 const INTERFACE: &str = "kube-ipvs0";
@@ -120,7 +120,7 @@ impl Interface {
         };
         let mut addresses = HashSet::new();
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-        Netlink::route()?.dump(request, |reply| match reply {
+        RouteNetlink::open()?.dump(request, |reply| match reply {
             RouteNetlinkMessage::NewAddress(one) if one.header.index == ifindex => {
                 addresses.extend(one.attributes.iter().filter_map(|it| match it {
                     AddressAttribute::Address(address) => Some(*address),
@@ -135,7 +135,7 @@ impl Interface {
     /// Removes all other addresses, or the interface if nothing at all is kept. So the interface
     /// also stays for a node's address, as a sign that virtual servers are left.
     pub(crate) fn retain(self, kept: &HashSet<IpAddr>) -> io::Result<()> {
-        let mut netlink = Netlink::route()?;
+        let mut netlink = RouteNetlink::open()?;
         if kept.is_empty() {
             let mut link = LinkMessage::default();
             link.header.index = self.ifindex;

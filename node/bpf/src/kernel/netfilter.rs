@@ -3,6 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 
+use netlink_packet_core::{DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_netfilter::conntrack::{
     self, ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple,
 };
@@ -11,7 +12,6 @@ use netlink_packet_netfilter::none::ControlMessage;
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
-use rtnetlink::packet_core::{DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
 use skep_abi::{Be16, Ip, PROTO_TCP, Tuple};
 
 use crate::error::{Context as _, Error};

@@ -3,9 +3,11 @@
 //! rtnetlink's own connection needs a task, but these calls must run on the thread that has entered
 //! a network namespace.
 
+mod route;
+
 use std::io;
 
-use rtnetlink::packet_core::{
+use netlink_packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkBuffer, NetlinkDeserializable,
     NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
 };
@@ -13,7 +15,9 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{
     InfoBridge, InfoData, InfoKind, InfoPortKind, LinkAttribute, LinkInfo, LinkMessage,
 };
-use rtnetlink::sys::{Socket, protocols};
+use rtnetlink::sys::Socket;
+
+pub(crate) use self::route::RouteNetlink;
 
 const DATAGRAM_LEN_MAX: usize = 65_536;
 
@@ -22,24 +26,20 @@ const DATAGRAM_LEN_MAX: usize = 65_536;
 pub(crate) struct Netlink(Socket);
 
 impl Netlink {
-    pub(crate) fn route() -> io::Result<Self> {
-        Socket::new(protocols::NETLINK_ROUTE).map(Self)
-    }
-
     pub(crate) fn sock_diag() -> io::Result<Self> {
-        Socket::new(protocols::NETLINK_SOCK_DIAG).map(Self)
+        Socket::new(libc::NETLINK_SOCK_DIAG).map(Self)
     }
 
     pub(crate) fn netfilter() -> io::Result<Self> {
-        Socket::new(protocols::NETLINK_NETFILTER).map(Self)
+        Socket::new(libc::NETLINK_NETFILTER).map(Self)
     }
 
     pub(crate) fn xfrm() -> io::Result<Self> {
-        Socket::new(protocols::NETLINK_XFRM).map(Self)
+        Socket::new(libc::NETLINK_XFRM).map(Self)
     }
 
     pub(crate) fn generic() -> io::Result<Self> {
-        Socket::new(protocols::NETLINK_GENERIC).map(Self)
+        Socket::new(libc::NETLINK_GENERIC).map(Self)
     }
 
     /// Sends requests with their flags in one datagram. One of them must ask for an answer.
@@ -225,7 +225,7 @@ pub(crate) fn bridge_of(ifindex: u32) -> Option<u32> {
 fn link_attributes(ifindex: u32) -> io::Result<Vec<LinkAttribute>> {
     let mut request = LinkMessage::default();
     request.header.index = ifindex;
-    let reply = Netlink::route()?.call(RouteNetlinkMessage::GetLink(request), 0)?;
+    let reply = RouteNetlink::open()?.call(RouteNetlinkMessage::GetLink(request), 0)?;
     let Some(RouteNetlinkMessage::NewLink(link)) = reply else {
         return Err(io::ErrorKind::InvalidData.into());
     };

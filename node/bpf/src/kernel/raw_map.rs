@@ -202,8 +202,9 @@ impl AsFd for RawMap {
 
 /// Number of possible CPUs.
 pub(crate) fn possible_cpus() -> Result<usize, Error> {
-    aya::util::nr_cpus().map_err(|(path, source)| Error::Sys {
+    let cpus = aya::util::nr_cpus().map_err(|(path, source)| Error::Sys {
         what: format!("read {path}"),
         source,
-    })
+    })?;
+    Ok(cpus.get() as usize)
 }

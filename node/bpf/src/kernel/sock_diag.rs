@@ -5,15 +5,15 @@ use std::net::SocketAddr;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 
 use aya::Pod;
+use netlink_packet_core::{
+    DefaultNla, Emitable, NetlinkSerializable, Nla as _, NlaBuffer, NlasIterator,
+};
 use netlink_packet_sock_diag::inet::nlas::Nla;
 use netlink_packet_sock_diag::inet::{
     ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags,
 };
 use netlink_packet_sock_diag::{
     AF_INET, AF_INET6, SOCK_DIAG_BY_FAMILY, SockDiagDestroy, SockDiagMessage,
-};
-use rtnetlink::packet_core::{
-    DefaultNla, Emitable, NetlinkSerializable, Nla as _, NlaBuffer, NlasIterator,
 };
 
 use super::netlink::Netlink;
@@ -148,7 +148,7 @@ impl NetlinkSerializable for Request<'_> {
 }
 
 fn is_storage(nla: &Nla) -> bool {
-    nla.kind() & rtnetlink::packet_core::NLA_TYPE_MASK == INET_DIAG_SK_BPF_STORAGES
+    nla.kind() & netlink_packet_core::NLA_TYPE_MASK == INET_DIAG_SK_BPF_STORAGES
 }
 
 fn encode(attribute: &impl Emitable) -> Vec<u8> {

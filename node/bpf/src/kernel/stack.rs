@@ -13,7 +13,7 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage,
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use skep_abi::{Ip, Ip4, Mac, PROTO_TCP, PROTO_UDP};
 
-use super::netlink::Netlink;
+use super::netlink::RouteNetlink;
 use crate::error::{Context as _, Error};
 
 /// A route that the stack would take.
@@ -67,7 +67,7 @@ fn find_route(
     if matches!(proto, PROTO_TCP | PROTO_UDP) {
         let source = RouteAttribute::Sport(from.map_or(0, |(source, _)| source.port()));
         request.attributes.extend([
-            RouteAttribute::IpProto(proto),
+            RouteAttribute::IpProtocol(proto.into()),
             source,
             RouteAttribute::Dport(to.port()),
         ]);
@@ -81,7 +81,7 @@ fn find_route(
         ]);
     }
 
-    match Netlink::route()?.call(RouteNetlinkMessage::GetRoute(request), 0) {
+    match RouteNetlink::open()?.call(RouteNetlinkMessage::GetRoute(request), 0) {
         Ok(Some(RouteNetlinkMessage::NewRoute(found))) => Ok(decode_route(found)),
         Ok(_) => Err(io::ErrorKind::InvalidData.into()),
         Err(error) => match error.raw_os_error() {
@@ -135,7 +135,7 @@ pub struct NeighborRow {
 
 pub(crate) fn neighbors() -> io::Result<Vec<NeighborRow>> {
     let mut rows = Vec::new();
-    Netlink::route()?.dump(
+    RouteNetlink::open()?.dump(
         RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()),
         |reply| {
             if let RouteNetlinkMessage::NewNeighbour(message) = reply {

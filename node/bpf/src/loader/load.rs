@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
-use std::sync::LazyLock;
 
 use aya::programs::{Program, ProgramError};
 use aya::{Ebpf, EbpfError, EbpfLoader};
@@ -211,14 +210,7 @@ impl Programs {
 
 /// Parses the object and binds it to the pinned maps.
 fn open_object(elf: &[u8], pins: &Pins, pods: Pods, reads_kernel: bool) -> Result<Ebpf, EbpfError> {
-    /// Each new loader parses the kernel's BTF (aya 0.14), which takes longer than parsing our
-    /// object, which does not use it.
-    static LOADER: LazyLock<Mutex<EbpfLoader<'static>>> = LazyLock::new(|| {
-        let mut loader = EbpfLoader::new();
-        loader.btf(None);
-        Mutex::new(loader)
-    });
-    let mut loader = LOADER.lock();
+    let mut loader = EbpfLoader::new();
     for spec in &MAPS {
         loader.map_pin_path(spec.name, pins.map(spec));
     }

@@ -94,11 +94,8 @@ impl Inspector {
                     };
                     (status.state == CtState::FREE).then_some(status.to_bits())
                 };
-                let is_aged = |row: &u32| {
-                    rows.word(*row, 0)
-                        .fetch_update(SeqCst, SeqCst, last)
-                        .is_ok()
-                };
+                let is_aged =
+                    |row: &u32| rows.word(*row, 0).try_update(SeqCst, SeqCst, last).is_ok();
                 let aged: Vec<u32> = (0..rows.len()).filter(is_aged).collect();
                 Box::new(move |_| {
                     Ok(aged

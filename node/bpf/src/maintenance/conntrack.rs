@@ -87,7 +87,7 @@ pub(super) fn change_status(
     entry.row < rows.len()
         && rows
             .word(entry.row, 0)
-            .fetch_update(SeqCst, SeqCst, next)
+            .try_update(SeqCst, SeqCst, next)
             .is_ok()
 }
 

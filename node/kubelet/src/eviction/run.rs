@@ -156,7 +156,7 @@ impl Manager {
         let met = self.met_since.iter().filter_map(|(index, since)| {
             let threshold = *self.thresholds.get(*index)?;
             let is_over = now.duration_since(*since) >= threshold.grace;
-            Some((threshold, threshold.is_met(readings)?)).filter(|_| is_over)
+            is_over.then_some((threshold, threshold.is_met(readings)?))
         });
         met.min_by_key(|(threshold, _)| (threshold.grace, threshold.signal))
     }

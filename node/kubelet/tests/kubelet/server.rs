@@ -25,7 +25,7 @@ fn tls() -> (ServerConfig, [ClientConfig; 2]) {
     let mut roots = RootCertStore::empty();
     roots.add(chain[0].clone()).unwrap();
     let roots = Arc::new(roots);
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(skep_tls::provider());
     let verifier =
         WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
     let server = ServerConfig::builder_with_provider(Arc::clone(&provider))

@@ -127,7 +127,9 @@ impl Running {
         let stop = CancellationToken::new();
         let client = api::client(CLUSTER_IP, Ipv4Addr::new(10, 42, 0, 1));
         let resolver = Arc::new(rustls::server::ResolvesServerCertUsingSni::new());
-        let tls = rustls::ServerConfig::builder()
+        let tls = rustls::ServerConfig::builder_with_provider(skep_tls::provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
             .with_no_client_auth()
             .with_cert_resolver(resolver);
         let mut task = tokio::spawn(skep_noded::run(

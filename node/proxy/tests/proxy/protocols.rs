@@ -66,7 +66,7 @@ async fn start_leaving_backend() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
-        for number in 0.. {
+        for number in 0..u32::MAX {
             let mut connection = h2::server::handshake(listener.accept().await.unwrap().0)
                 .await
                 .unwrap();
@@ -302,10 +302,13 @@ impl Ca {
 pub(crate) async fn certificates_are_validated_in_both_directions() {
     let ca = Ca::new("ca");
     let other = Ca::new("other");
-    let clients = WebPkiClientVerifier::builder(Arc::new(trust_anchors(&ca.0.pem()).unwrap()))
+    let roots = Arc::new(trust_anchors(&ca.0.pem()).unwrap());
+    let clients = WebPkiClientVerifier::builder_with_provider(roots, skep_tls::provider().into())
         .build()
         .unwrap();
-    let config = rustls::ServerConfig::builder()
+    let config = rustls::ServerConfig::builder_with_provider(skep_tls::provider().into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_client_cert_verifier(clients)
         .with_cert_resolver(ca.identity("b.test"));
     let backend = Backend::start(Some(TlsAcceptor::from(Arc::new(config)))).await;

@@ -105,7 +105,9 @@ pub(crate) async fn no_tenant_replaces_the_default_certificate_of_another() {
 pub(crate) async fn a_host_is_passed_through_for_its_source_ranges() {
     let mut proxy = Proxy::for_ingresses().await;
     let ca = Ca::new("ca");
-    let config = rustls::ServerConfig::builder()
+    let config = rustls::ServerConfig::builder_with_provider(skep_tls::provider().into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_no_client_auth()
         .with_cert_resolver(ca.identity("a.test"));
     let backend = Backend::start(Some(TlsAcceptor::from(Arc::new(config)))).await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use rustls::client::WantsClientCert;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::{cipher_suite, default_provider};
+use rustls::crypto::ring::cipher_suite;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, ClientConnection, ConfigBuilder, RootCertStore, StreamOwned};
@@ -40,7 +40,7 @@ pub(super) fn trusting(ca_pem: &[u8]) -> Result<ConfigBuilder<ClientConfig, Want
     roots.add(CertificateDer::from_pem_slice(ca_pem)?)?;
     let provider = CryptoProvider {
         cipher_suites: vec![cipher_suite::TLS13_AES_128_GCM_SHA256],
-        ..default_provider()
+        ..skep_tls::provider()
     };
     let builder = ClientConfig::builder_with_provider(Arc::new(provider));
     Ok(builder

@@ -61,8 +61,8 @@ fn a_pod_reaches_a_service_and_its_backend_from_one_port() {
         serve(&cluster, |family| {
             vec![backend(target.addresses[family], POD_PORT)]
         });
-        for family in 0..2 {
-            let direct = SocketAddr::new(target.addresses[family], POD_PORT);
+        for (family, &address) in target.addresses.iter().enumerate() {
+            let direct = SocketAddr::new(address, POD_PORT);
             both_work(
                 &client.netns,
                 vip(family, 80),

@@ -429,11 +429,11 @@ fn an_isolated_pod_gets_replies_from_outside_also_through_a_service() {
     serve(&cluster, |family| {
         vec![backend([OUTSIDE, OUTSIDE_V6][family], POD_PORT)]
     });
-    for family in 0..2 {
+    for (family, &address) in node.spec.addresses.iter().enumerate() {
         there_and_back(&mut call_at(pod, vip(family, 80)).unwrap().2, 100_000);
         assert_eq!(
             ask(&datagrams_at(pod, 0, vip(family, 80))).unwrap().1.ip(),
-            node.spec.addresses[family]
+            address
         );
     }
     there_and_back(&mut direct, 1_000);

@@ -169,8 +169,8 @@ fn rewrite_tag(tag: &str, link: impl Fn(&str) -> Option<String>, out: &mut Strin
         let wanted = attributes
             .iter()
             .any(|it| it.eq_ignore_ascii_case(attribute));
-        let new = Some(text)
-            .filter(|_| wanted)
+        let new = wanted
+            .then_some(text)
             .and_then(|text| link(&text.replace("&amp;", "&")));
         let new = new.map(|new| {
             new.replace('&', "&amp;")

@@ -1,13 +1,13 @@
 //! A pod's containers, and the container selector.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 
 use super::state;
 use crate::kind::PODS;
 use crate::visit::{Query, Visit};
 
-pub(super) fn view(visit: &Visit, namespace: &str, pod: &Value) -> Markup {
+pub(super) fn view(visit: &Visit, namespace: &str, pod: &Value) -> Html {
     let name = pod["metadata"]["name"].as_str().unwrap_or_default();
     let link = |page: &str, container: &str| {
         visit.link_with(
@@ -52,7 +52,7 @@ pub(crate) fn chosen<'a>(pod: &'a Value, query: &'a Query) -> &'a str {
 }
 
 /// The container selector.
-pub(crate) fn choice(visit: &Visit, pod: &Value, chosen: &str) -> Markup {
+pub(crate) fn choice(visit: &Visit, pod: &Value, chosen: &str) -> Html {
     html! {
         @if let Some(namespace) = &visit.namespace { input type="hidden" name="namespace" value=(namespace); }
         label for="container" { "Container" }

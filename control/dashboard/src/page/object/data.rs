@@ -3,13 +3,13 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 
 use crate::kind::{Kind, SECRETS};
 use crate::visit::Visit;
 
-pub(super) fn view(visit: &Visit, kind: &Kind<'_>, object: &Value) -> Markup {
+pub(super) fn view(visit: &Visit, kind: &Kind<'_>, object: &Value) -> Html {
     let is_secret = kind.plural == SECRETS.plural;
     if !is_secret && kind.plural != "configmaps" {
         return html! {};

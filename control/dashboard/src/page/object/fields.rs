@@ -1,7 +1,7 @@
 //! The most important fields of each kind, as a list of terms.
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use skep_balancing::SUMMARY_ANNOTATIONS;
 
@@ -84,7 +84,7 @@ fn fields(plural: &str) -> &'static [Field] {
     }
 }
 
-pub(super) fn view(visit: &Visit, kind: &Kind<'_>, namespace: &str, object: &Value) -> Markup {
+pub(super) fn view(visit: &Visit, kind: &Kind<'_>, namespace: &str, object: &Value) -> Html {
     let metadata = &object["metadata"];
     let now = Timestamp::now();
     let time = |field: &str| metadata[field].as_str().and_then(|time| time.parse().ok());
@@ -119,7 +119,7 @@ pub(super) fn view(visit: &Visit, kind: &Kind<'_>, namespace: &str, object: &Val
     }
 }
 
-fn field(label: &str, content: &Markup) -> Markup {
+fn field(label: &str, content: &Html) -> Html {
     html! { div { dt { (label) } dd { (content) } } }
 }
 
@@ -134,7 +134,7 @@ fn plain(value: &Value) -> Option<String> {
 }
 
 /// An owner or another object, with a link if it has a page.
-fn reference(visit: &Visit, namespace: &str, reference: &Value) -> Markup {
+fn reference(visit: &Visit, namespace: &str, reference: &Value) -> Html {
     let text = |field: &str| reference[field].as_str().unwrap_or_default();
     html! {
         (text("kind")) " "

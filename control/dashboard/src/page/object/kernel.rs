@@ -2,7 +2,7 @@
 //! connection stats.
 
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -94,7 +94,7 @@ impl Report {
     }
 }
 
-pub(super) async fn view(visit: &Visit, namespace: &str, name: &str) -> Markup {
+pub(super) async fn view(visit: &Visit, namespace: &str, name: &str) -> Html {
     let nodes: Value = match visit.api.get(&NODES.list_path(None)).await {
         Ok(nodes) => nodes,
         Err(error) => return section(&refused(&error)),
@@ -116,7 +116,7 @@ pub(super) async fn view(visit: &Visit, namespace: &str, name: &str) -> Markup {
     })
 }
 
-fn section(content: &Markup) -> Markup {
+fn section(content: &Html) -> Html {
     html! { section aria-labelledby="kernel" { h2 #kernel { "In the kernel of each node" } (content) } }
 }
 
@@ -151,7 +151,7 @@ fn is_port(text: &str, service: &str) -> bool {
         .is_some_and(|rest| rest.is_empty() || rest.starts_with([':', ' ']))
 }
 
-fn rows(node: &str, report: &Result<Report, ApiError>) -> Markup {
+fn rows(node: &str, report: &Result<Report, ApiError>) -> Html {
     let report = match report {
         Ok(report) => report,
         Err(error) => {
@@ -211,7 +211,7 @@ fn rows(node: &str, report: &Result<Report, ApiError>) -> Markup {
 }
 
 /// Whether the datapath tables match the API objects.
-fn agreement(differences: Vec<&Difference>) -> Markup {
+fn agreement(differences: Vec<&Difference>) -> Html {
     html! {
         @if differences.is_empty() { span.state.good { "Yes" } }
         @for one in differences {

@@ -90,8 +90,9 @@ impl Kind for ResourceSlices {
         let warning = format!(
             "spec.driver: driver names should be lowercase; \"{driver}\" contains uppercase characters"
         );
-        Some(warning)
-            .filter(|_| driver.contains(|c: char| c.is_ascii_uppercase()))
+        driver
+            .contains(|c: char| c.is_ascii_uppercase())
+            .then_some(warning)
             .into_iter()
             .collect()
     }

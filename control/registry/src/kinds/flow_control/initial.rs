@@ -264,7 +264,7 @@ fn resource_rule(
         api_groups: list(&[group]),
         resources: list(resources),
         namespaces: Some(list(&["*"])),
-        cluster_scope: Some(true).filter(|_| cluster),
+        cluster_scope: cluster.then_some(true),
     }
 }
 

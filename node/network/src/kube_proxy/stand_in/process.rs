@@ -44,7 +44,6 @@ pub fn is_stand_in(called_as: &OsStr) -> bool {
 }
 
 /// The `main` of a stand-in.
-#[must_use]
 pub fn stand_in_main() -> ExitCode {
     skep_handover::detach(NAME);
     match run() {

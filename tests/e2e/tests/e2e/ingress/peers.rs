@@ -52,7 +52,9 @@ impl<'a> Client<'a> {
     ) -> Result<String> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(trusted.der().clone())?;
-        let mut config = rustls::ClientConfig::builder()
+        let mut config = rustls::ClientConfig::builder_with_provider(skep_tls::provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec()];

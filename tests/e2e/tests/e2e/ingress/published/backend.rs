@@ -32,7 +32,9 @@ impl Backend {
         let chain = vec![made.cert.der().clone()];
         let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
         let tls = Arc::new(
-            rustls::ServerConfig::builder()
+            rustls::ServerConfig::builder_with_provider(skep_tls::provider().into())
+                .with_safe_default_protocol_versions()
+                .unwrap()
                 .with_no_client_auth()
                 .with_single_cert(chain, key)?,
         );
