@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn the_client_key_is_in_sec1_and_names_its_curve() {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let identity = Identity {
             certificate_pem: String::new(),
             key_pem: key.serialize_pem(),

@@ -248,7 +248,8 @@ impl CertificateAuthority {
     /// earlier one then accept the new one's certificates, which carry that chain.
     fn successor(&self, ca: Ca, id: i64) -> Result<Files> {
         let keys = self.keys();
-        let key = KeyPair::generate().context("generate the CA's key")?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .context("generate the CA's key")?;
         let params = ca_params(format!("skep-{}@{id}", ca.name()));
         let certificate = params.self_signed(&key).context("sign the CA")?;
         let earlier = certificates(&keys.chain_pem)
@@ -344,7 +345,8 @@ impl CertificateAuthority {
     }
 
     fn issue(&self, params: CertificateParams, subject: Subject<'_>) -> Result<Identity> {
-        let key = KeyPair::generate().context("generate a key")?;
+        let key =
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).context("generate a key")?;
         Ok(Identity {
             certificate_pem: self.certify(params, subject, &key)?,
             key_pem: key.serialize_pem(),
@@ -374,7 +376,7 @@ impl Identity {
 
 /// Generates a key, and a CSR for it with this subject. Returns both in PEM, the request first.
 pub(crate) fn request(user: &str, groups: &[&str]) -> Result<(String, String)> {
-    let key = KeyPair::generate().context("generate a key")?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).context("generate a key")?;
     let request = CertificateParams::default()
         .serialize_request(&key)
         .context("encode a certificate request")?;

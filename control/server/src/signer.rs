@@ -161,7 +161,7 @@ mod tests {
             .distinguished_name
             .push(DnType::OrganizationalUnitName, "unchecked");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let request = params.serialize_request(&key).unwrap().pem().unwrap();
         for (wanted, seconds) in [(None, 1100), (Some(100), 110), (Some(5000), 1100)] {
             let order = CertificateOrder {
@@ -227,7 +227,7 @@ mod tests {
             .distinguished_name
             .push(DnType::CustomDnType(vec![2, 5, 4, 3]), "another");
         let two_names = params
-            .serialize_request(&KeyPair::generate().unwrap())
+            .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
             .unwrap()
             .pem()
             .unwrap();

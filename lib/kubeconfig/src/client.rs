@@ -135,7 +135,7 @@ mod tests {
 
     /// A server with a certificate like that of `openssl req -x509`.
     fn self_signed(name: &str) -> (Vec<u8>, TlsAcceptor) {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let der = params.self_signed(&key).unwrap().der().clone();

@@ -78,7 +78,7 @@ pub(crate) async fn submit(
     purpose: Purpose,
 ) -> Result<Pending, Error> {
     let node = &options.node;
-    let key = rcgen::KeyPair::generate()?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let request = params(options, purpose)?.serialize_request(&key)?.pem()?;
     let csr = CertificateSigningRequest {
         metadata: ObjectMeta {

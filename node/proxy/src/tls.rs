@@ -36,7 +36,7 @@ pub(crate) static SELF_SIGNED: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::n
         rcgen::DnType::CommonName,
         "Skep default ingress certificate",
     );
-    let key = rcgen::KeyPair::generate().ok()?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).ok()?;
     certified_key(&params.self_signed(&key).ok()?.pem(), &key.serialize_pem())
         .ok()
         .map(Arc::new)

@@ -13,7 +13,7 @@ use crate::shell::{self, say};
 use crate::{cluster, debian, kubectl, paths, tools, up};
 
 const NODE: &str = "26.10.0";
-const CLIENT_NODE: &str = "@kubernetes/client-node@2.0.2";
+const CLIENT_NODE: &str = "@kubernetes/client-node@2.0.3";
 /// Apache Spark's package has fabric8 7.4.1 with all that it needs.
 const PYSPARK: &str = "pyspark==4.1.4";
 /// How long a script may run, in seconds.

@@ -28,7 +28,7 @@ impl Webhook {
         if is_ca {
             params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         }
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = params.self_signed(&key).unwrap();
         let provider = Arc::new(skep_tls::provider());
         let tls = rustls::ServerConfig::builder_with_provider(provider)

@@ -16,7 +16,7 @@ const SIGNER: &str = "example.com/special";
 
 fn request(name: &str) -> CertificateSigningRequest {
     let pem = CertificateParams::default()
-        .serialize_request(&KeyPair::generate().unwrap())
+        .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
         .unwrap()
         .pem()
         .unwrap();

@@ -157,7 +157,7 @@ async fn a_node_and_a_token_fill_only_their_own_share_of_the_store() {
         "system:node-bootstrapper",
     )
     .await;
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let request = rcgen::CertificateParams::default().serialize_request(&key);
     let pem = k8s_openapi::ByteString(request.unwrap().pem().unwrap().into_bytes());
     let spec = json!({"request": pem, "signerName": "example.com/x", "usages": ["client auth"]});

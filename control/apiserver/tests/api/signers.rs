@@ -19,7 +19,7 @@ fn certificate(is_ca: IsCa) -> String {
     let mut params = CertificateParams::default();
     params.is_ca = is_ca;
     params
-        .self_signed(&KeyPair::generate().unwrap())
+        .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
         .unwrap()
         .pem()
 }
@@ -85,7 +85,14 @@ async fn a_bundle_holds_distinct_cas_and_its_author_attests_for_its_signer() {
         "entry 0 does not have the CA bit set",
     );
     assert_refused(
-        create("a", "", &KeyPair::generate().unwrap().serialize_pem()).await,
+        create(
+            "a",
+            "",
+            &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+                .unwrap()
+                .serialize_pem(),
+        )
+        .await,
         422,
         "bad block type",
     );
@@ -191,7 +198,13 @@ async fn request(server: &Server, key: &KeyPair) -> PodCertificateRequest {
 #[tokio::test]
 async fn a_node_requests_and_reads_only_the_certificates_of_its_pods() {
     let server = Server::start().await;
-    let right = json!(request(&server, &KeyPair::generate().unwrap()).await);
+    let right = json!(
+        request(
+            &server,
+            &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
+        )
+        .await
+    );
     let [a, b]: [Api<PodCertificateRequest>; 2] = ["system:node:a", "system:node:b"]
         .map(|node| Api::default_namespaced(server.api.client(node, &["system:nodes"])));
     let create = async |api: &Api<PodCertificateRequest>, field: &str, value: Value| {
@@ -313,7 +326,7 @@ fn issued(key: &KeyPair, start: Timestamp, refresh: u64, end: u64) -> Value {
 #[tokio::test]
 async fn a_signer_issues_one_certificate_that_fits_the_request() {
     let server = Server::start().await;
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let now = Timestamp::now();
     let request = request(&server, &key).await;
     Api::default_namespaced(server.client())
@@ -353,7 +366,12 @@ async fn a_signer_issues_one_certificate_that_fits_the_request() {
     };
     for (status, part) in [
         (
-            issued(&KeyPair::generate().unwrap(), now, 30, 60),
+            issued(
+                &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+                now,
+                30,
+                60,
+            ),
             "not issued to the requested public key",
         ),
         (

@@ -160,7 +160,7 @@ mod tests {
             .distinguished_name
             .push(DnType::OrganizationName, group);
         params.distinguished_name.push(DnType::CommonName, user);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         ByteString(
             params
                 .serialize_request(&key)

@@ -160,7 +160,7 @@ pub(crate) static CA: LazyLock<String> = LazyLock::new(|| {
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     params
-        .self_signed(&rcgen::KeyPair::generate().unwrap())
+        .self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
         .unwrap()
         .pem()
 });

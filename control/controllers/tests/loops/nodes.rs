@@ -163,7 +163,7 @@ fn serving_request(node: &str, name: &str) -> CertificateSigningRequest {
         .distinguished_name
         .push(rcgen::DnType::CommonName, format!("system:node:{node}"));
     let pem = params
-        .serialize_request(&rcgen::KeyPair::generate().unwrap())
+        .serialize_request(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
         .unwrap()
         .pem()
         .unwrap();

@@ -86,7 +86,7 @@ static CERTIFICATES: Mutex<BTreeMap<u16, PathBuf>> = Mutex::new(BTreeMap::new())
 fn mutual_tls(dir: &Path) -> ServerConfig {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let ca = params.self_signed(&key).unwrap();
     let issuer = Issuer::new(params, key);
     let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
@@ -94,7 +94,7 @@ fn mutual_tls(dir: &Path) -> ServerConfig {
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let certificate = params.signed_by(&key, &issuer).unwrap();
     for (name, text) in [
         ("ca.crt", ca.pem()),

@@ -127,7 +127,7 @@ impl Pki {
                     .finalize();
                 KeyPair::try_from([ED25519_PREFIX, &seed[..]].concat())
             }
-            None => KeyPair::generate(),
+            None => KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256),
         };
         let mut state = self.state.lock();
         if let Some(opened) = state.opened.get(&ca) {
@@ -307,7 +307,7 @@ fn read_files(dir: &Path, names: impl Iterator<Item = String>) -> Result<Files> 
 }
 
 fn new_token_key() -> Result<String> {
-    Ok(KeyPair::generate()
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
         .context("generate the key for service account tokens")?
         .serialize_pem())
 }

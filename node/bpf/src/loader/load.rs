@@ -6,12 +6,13 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 
 use aya::programs::{Program, ProgramError};
-use aya::{Ebpf, EbpfError, EbpfLoader};
+use aya::{Ebpf, EbpfLoader};
 use parking_lot::Mutex;
 use skep_abi::{FORWARDED_ROW_BITS, MAPS, MapKind};
 
 use crate::error::{Context as _, Error};
 use crate::kernel::pin::Pins;
+use crate::kernel::raw_map::RawMap;
 use crate::kernel::sys;
 use crate::loader::chaining::{Bypass, Chaining};
 use crate::loader::layout::create_map;
@@ -128,8 +129,7 @@ impl Programs {
         reads_kernel: bool,
     ) -> Result<Self, Error> {
         let elf = object_bytes().context(|| "decompress the eBPF object".to_owned())?;
-        let mut object = open_object(&elf, pins, pods, reads_kernel)
-            .map_err(|source| Error::Object(Box::new(source)))?;
+        let mut object = open_object(&elf, pins, pods, reads_kernel)?;
         // Two threads take programs from this queue.
         let queue = Mutex::new(
             object
@@ -209,10 +209,14 @@ impl Programs {
 }
 
 /// Parses the object and binds it to the pinned maps.
-fn open_object(elf: &[u8], pins: &Pins, pods: Pods, reads_kernel: bool) -> Result<Ebpf, EbpfError> {
+fn open_object(elf: &[u8], pins: &Pins, pods: Pods, reads_kernel: bool) -> Result<Ebpf, Error> {
     let mut loader = EbpfLoader::new();
     for spec in &MAPS {
         loader.map_pin_path(spec.name, pins.map(spec));
+        // aya refuses a pinned map of another size than it expects.
+        if let Some(map) = pins.open_map(spec)? {
+            loader.map_max_entries(spec.name, RawMap::new(map, spec).capacity()?);
+        }
     }
     let forwarded_rows = match pods.bypass() {
         Bypass::Off => 1,
@@ -222,6 +226,7 @@ fn open_object(elf: &[u8], pins: &Pins, pods: Pods, reads_kernel: bool) -> Resul
         .map_max_entries("FORWARDED", forwarded_rows)
         .override_global("READS_KERNEL", if reads_kernel { &1_u32 } else { &0 }, true)
         .load(elf)
+        .map_err(|source| Error::Object(Box::new(source)))
 }
 
 fn load_program(program: &mut Program) -> Result<OwnedFd, ProgramError> {

@@ -16,7 +16,7 @@ use crate::api::Api;
 /// Settings of the server, an administrator and a stranger. One certificate serves for all roles.
 fn tls() -> (ServerConfig, [ClientConfig; 2]) {
     let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     params
         .distinguished_name
         .push(DnType::OrganizationName, "system:masters");

@@ -294,13 +294,16 @@ fn write_credentials(dir: &Path) -> Result<()> {
     params
         .distinguished_name
         .push(DnType::CommonName, "bench-ca");
-    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+    let ca = CertifiedIssuer::self_signed(
+        params,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+    )?;
     let mut params = CertificateParams::new(["127.0.0.1".to_owned()])?;
     params.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let texts = [
         ca.pem(),
         params.signed_by(&key, &ca)?.pem(),
