@@ -113,7 +113,7 @@ impl Netlink {
         requests: impl IntoIterator<Item = (impl NetlinkSerializable, u16)>,
         mut visit: impl FnMut(io::Result<T>),
     ) -> io::Result<bool> {
-        let mut buffer = Vec::with_capacity(DATAGRAM_LEN_MAX);
+        let mut buffer = Vec::new();
         for (request, flags) in requests {
             let mut message = NetlinkMessage::new(
                 NetlinkHeader::default(),
@@ -128,10 +128,10 @@ impl Netlink {
 
         self.0.send(&buffer, 0)?;
         let mut is_consistent = true;
+        let mut buffer = vec![0; DATAGRAM_LEN_MAX];
         loop {
-            buffer.clear();
-            self.0.recv(&mut buffer, 0)?;
-            let mut rest = buffer.as_slice();
+            let received = self.0.recv(&mut buffer, 0)?;
+            let mut rest = &buffer[..received];
             while !rest.is_empty() {
                 let header = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
                 let len = header.length() as usize;
