@@ -158,7 +158,7 @@ esac
 checkout=$(pwd -P)
 if [ "$(cat "$CARGO_TARGET_DIR/checkout" 2>/dev/null)" != "$checkout" ]; then
     mkdir -p "$CARGO_TARGET_DIR"
-    find "$CARGO_TARGET_DIR/" \( -path '*/.fingerprint/skep-*' -o -path '*/.fingerprint/xtask-*' \) -prune -exec rm -r {} +
+    find "$CARGO_TARGET_DIR/" \( -path '*/build/skep*/*/fingerprint' -o -path '*/build/xtask/*/fingerprint' \) -prune -exec rm -r {} +
     printf '%s\n' "$checkout" >"$CARGO_TARGET_DIR/checkout"
 fi
 

@@ -85,12 +85,21 @@ fn nesting_is_limited() {
 #[test]
 fn chains_are_limited() {
     for (first, link) in [("1", " + 1"), ("'a'", ".trim()"), ("true", " == true")] {
-        let text = |depth: usize| format!("dyn({first}{}) != null", link.repeat(depth - 3));
-        assert_true(&text(TREE_DEPTH_MAX));
-        assert_refused(&text(TREE_DEPTH_MAX + 1), "max recursion depth exceeded");
+        let text = |links: u16| format!("dyn({first}{}) != null", link.repeat(links.into()));
+        assert_true(&text(NESTING_MAX - 1));
+        assert_refused(&text(NESTING_MAX + 1), "Recursion limit");
     }
     // Chains of `&&` and `||` are balanced.
     assert_true(&format!("true{}", " && true".repeat(TREE_DEPTH_MAX + 1)));
+}
+
+#[test]
+fn the_depth_of_the_tree_is_limited() {
+    // Each balanced chain of 32 operands adds five levels to the innermost `true`.
+    let open = format!("{}(", "true && ".repeat(31));
+    let text = |chains| format!("{}true{}", open.repeat(chains), ")".repeat(chains));
+    assert_true(&text(TREE_DEPTH_MAX / 5 - 1));
+    assert_refused(&text(TREE_DEPTH_MAX / 5), "max recursion depth exceeded");
 }
 
 #[test]

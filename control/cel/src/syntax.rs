@@ -10,8 +10,8 @@ use cel::parser::Parser;
 #[doc(alias = "limit")]
 pub(super) const EXPRESSION_CHARS_MAX: usize = 100_000;
 
-/// How deeply brackets, calls and conditionals can be nested in a CEL expression, as in upstream. A
-/// deeper one does not compile.
+/// How deeply brackets, calls and conditionals can be nested in a CEL expression, as in upstream,
+/// and the length of a chain of operators or selections. A deeper one does not compile.
 #[doc(alias = "limit")]
 pub(super) const NESTING_MAX: u16 = 250;
 

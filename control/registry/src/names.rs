@@ -346,13 +346,15 @@ pub(crate) fn cidr(value: &str) -> Result<ipnet::IpNet, &'static str> {
 /// # Errors
 /// Upstream's message if the CIDR is malformed or ambiguous.
 pub(crate) fn subnet(value: &str) -> Result<ipnet::IpNet, &'static str> {
-    let net = cidr(value)?;
-    if value
+    let has_leading_zero = value
         .split(['.', '/'])
-        .any(|part| part.len() > 1 && part.starts_with('0') && !part.contains(':'))
-    {
-        Err("must not have leading 0s in IP or prefix length")
-    } else if net.addr() != net.addr().to_canonical() {
+        .any(|part| part.len() > 1 && part.starts_with('0') && !part.contains(':'));
+    if has_leading_zero {
+        return Err("must not have leading 0s in IP or prefix length");
+    }
+
+    let net = cidr(value)?;
+    if net.addr() != net.addr().to_canonical() {
         Err("must not have an IPv4-mapped IPv6 address")
     } else if net != net.trunc() {
         Err("must not have bits set beyond the prefix length")

@@ -374,8 +374,8 @@ mod tests {
 
     #[test]
     fn yaml_has_octal_numbers_and_one_document() {
-        let parsed = from_yaml(b"a: [0644, 089, 0x1f, 3.0, yes]\n---\nb: 1\n").unwrap();
-        assert_eq!(parsed.value, json!({"a": [420, 89, 31, 3, true]}));
+        let parsed = from_yaml(b"a: [0644, 089, '089', 0x1f, 3.0, yes]\n---\nb: 1\n").unwrap();
+        assert_eq!(parsed.value, json!({"a": [420, 89, "089", 31, 3, true]}));
         let error = from_yaml(b"a: 1\n b: 2\n").map(drop).unwrap_err();
         assert!(error.contains("mapping values are not allowed"), "{error}");
     }

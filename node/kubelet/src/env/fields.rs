@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::LazyLock;
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceFieldSelector, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use regex_syntax::hir::{Class, Hir, HirKind};
 
 use super::Error;
 use crate::config::HUGE_PAGES;
@@ -89,8 +91,6 @@ fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
 
 /// Quotes text as Go's `strconv.Quote`, whose escapes readers of these files expect.
 fn quote(text: &str) -> String {
-    // Rust and Go agree on what is printable. Rust also escapes a combining mark at the start.
-    let is_printable = |c: char| String::from_iter(['a', c]).escape_debug().count() == 2;
     let mut quoted = String::from('"');
     for c in text.chars() {
         match c {
@@ -107,6 +107,19 @@ fn quote(text: &str) -> String {
     }
     quoted.push('"');
     quoted
+}
+
+/// Go's `unicode.IsPrint`, apart from the space. What Rust escapes changes with its releases.
+fn is_printable(c: char) -> bool {
+    static PRINTABLE: LazyLock<Hir> = LazyLock::new(|| {
+        regex_syntax::parse(r"[\pL\pM\pN\pP\pS]").expect("these are general categories")
+    });
+    let HirKind::Class(Class::Unicode(class)) = PRINTABLE.kind() else {
+        return false;
+    };
+    let ranges = class.ranges();
+    let next = ranges.get(ranges.partition_point(|range| range.end() < c));
+    next.is_some_and(|range| range.start() <= c)
 }
 
 /// The value of a `resourceFieldRef`, divided by its divisor and rounded up.

@@ -59,6 +59,7 @@ fn main() -> ExitCode {
         process::no_request_is_lost_when_proxies_take_over,
         process::requests_are_counted_and_logged,
         protocols::an_unsent_request_goes_to_another_endpoint,
+        protocols::an_http2_preface_may_arrive_in_parts,
         protocols::http2_calls_do_not_wait_for_each_other,
         protocols::unusual_clients_get_their_responses,
         protocols::a_mirror_gets_the_body,

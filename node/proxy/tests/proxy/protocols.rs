@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::Response;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
@@ -95,6 +96,23 @@ async fn start_leaving_backend() -> SocketAddr {
         }
     });
     address
+}
+
+pub(crate) async fn an_http2_preface_may_arrive_in_parts() {
+    const SETTINGS: u8 = 4;
+    let mut proxy = Proxy::start(json!({})).await;
+    let backend = Backend::start(None).await;
+    proxy.serve(&[backend.address], json!({})).await;
+
+    let mut stream = TcpStream::connect(proxy.address).await.unwrap();
+    stream.write_all(b"PRI * HTTP/2.0\r\n").await.unwrap();
+    let mut header = [0; 9];
+    let early = tokio::time::timeout(Duration::from_millis(200), stream.read(&mut header));
+    assert!(early.await.is_err(), "{}", header.escape_ascii());
+
+    stream.write_all(b"\r\nSM\r\n\r\n").await.unwrap();
+    stream.read_exact(&mut header).await.unwrap();
+    assert_eq!(header[3], SETTINGS);
 }
 
 pub(crate) async fn http2_calls_do_not_wait_for_each_other() {

@@ -1,6 +1,6 @@
 //! A pod's source address is accepted only from where that pod is.
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read as _};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
@@ -244,28 +244,55 @@ fn a_pod_cannot_send_on_a_vlan() {
 /// Sends a frame as a sandbox does. With `checksum`, it asks the device to sum from an offset on,
 /// and to write the result this many bytes further (`virtio_net_hdr`).
 fn send_from_sandbox(pod: &Netns, frame: &[u8], checksum: Option<(u16, u16)>) {
-    const PACKET_VNET_HDR: i32 = 15;
     let (start, offset) = checksum.unwrap_or_default();
     let header = [checksum.is_some().into(), 0, 0, start, offset].map(u16::to_le_bytes);
     let send = || {
-        let socket = Socket::new(Domain::PACKET, Type::RAW, None).unwrap();
-        let fd = socket.as_raw_fd();
-        let on = 1_i32;
-        // SAFETY: the value is an integer of this length.
-        let set = unsafe {
-            libc::setsockopt(
-                fd,
-                libc::SOL_PACKET,
-                PACKET_VNET_HDR,
-                (&raw const on).cast(),
-                4,
-            )
-        };
-        assert_eq!(set, 0);
+        let socket = offloading_socket(0);
         let message = [header.as_flattened(), frame].concat();
-        sendto(fd, &message, &pod_interface(), MsgFlags::empty()).unwrap();
+        sendto(
+            socket.as_raw_fd(),
+            &message,
+            &pod_interface(),
+            MsgFlags::empty(),
+        )
+        .unwrap();
     };
     pod.enter(send).unwrap();
+}
+
+/// A packet socket whose frames begin with a `virtio_net_hdr`. It receives those of `ethertype`.
+fn offloading_socket(ethertype: u16) -> Socket {
+    const PACKET_VNET_HDR: i32 = 15;
+    let protocol = i32::from(ethertype.to_be()).into();
+    let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol)).unwrap();
+    let on = 1_i32;
+    // SAFETY: the value is an integer of this length.
+    let set = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_PACKET,
+            PACKET_VNET_HDR,
+            (&raw const on).cast(),
+            4,
+        )
+    };
+    assert_eq!(set, 0);
+    socket.set_read_timeout(Some(WITHIN)).unwrap();
+    socket
+}
+
+/// The start and the offset of the checksum that an [`offloading_socket`] receives with a frame.
+fn received_offload(mut socket: &Socket, frame: &[u8], l4: u16) -> (u16, u16) {
+    const HEADER_LEN: usize = 10;
+    let mut buffer = [0; 2_048];
+    loop {
+        let len = socket.read(&mut buffer).unwrap();
+        let (header, received) = buffer[..len].split_at(HEADER_LEN);
+        if received.get(l4.into()..) == frame.get(l4.into()..) {
+            let word = |at: usize| u16::from_le_bytes([header[at], header[at + 1]]);
+            return (word(6), word(8));
+        }
+    }
 }
 
 /// The interface of the pod whose network namespace the thread is in.
@@ -328,10 +355,17 @@ fn a_pod_offloads_no_checksum_into_the_headers() {
         for (frame, own) in [(&udp, 6), (&tcp, 16)] {
             assert!(is_delivered(frame, None));
             assert!(is_delivered(frame, Some((l4, own))));
+            // Some kernels move the checksum to its own field when a frame leaves the namespace.
+            let is_stopped = |checksum| {
+                let all = libc::ETH_P_ALL as u16;
+                let tap = peer.netns.enter(|| offloading_socket(all)).unwrap();
+                !is_delivered(frame, Some(checksum))
+                    || received_offload(&tap, frame, l4) == (l4, own)
+            };
             // As for the inner packet of a tunnel.
-            assert_eq!(is_delivered(frame, Some((l4 + own + 4, 2))), *frame == udp);
+            assert_eq!(is_stopped((l4 + own + 4, 2)), *frame == tcp);
             // The length, or the window.
-            assert!(!is_delivered(frame, Some((l4, own - 2))));
+            assert!(is_stopped((l4, own - 2)));
         }
         assert!(is_delivered(&icmp, None));
         assert!(!is_delivered(&icmp, Some((l4, 2))));
