@@ -41,9 +41,9 @@ shares! {
             divisor: 2,
         }
 
-        /// Bytes of the objects that one node has written, or one join token with the records of its
-        /// certificates. Each credential has this total, which it divides among namespaces and the
-        /// cluster scope. Further objects get 403.
+        /// Bytes of the objects that one node has written, or one join token with the records of
+        /// its certificates. Each credential has this total, which it divides among namespaces and
+        /// the cluster scope. Further objects get 403.
         STORED_BY_CREDENTIAL by Credential in "control/apiserver/src/write/share.rs": Budget {
             total: 64 << 20,
             divisor: 2,

@@ -292,8 +292,9 @@ impl Candidate {
         Ok(())
     }
 
-    /// Takes over a node's addresses if its heartbeat has not changed between two reads. This node's
-    /// own heartbeat must succeed first: while the API server takes no writes, no node can renew.
+    /// Takes over a node's addresses if its heartbeat has not changed between two reads. This
+    /// node's own heartbeat must succeed first: while the API server takes no writes, no node can
+    /// renew.
     async fn check(&self, node: &str) -> kube::Result<()> {
         let api = self.api();
         let name = format!("{HEARTBEAT_PREFIX}{node}");

@@ -130,9 +130,9 @@ impl NodeClaims {
         self.claims.iter().any(|it| matches!(it, Claim::Key(_)))
     }
 
-    /// Whether an InternalIP is the one that `viewer` sends this node's traffic to. A node that only
-    /// adds another's address to its own would get that node's traffic, but one that prefers it
-    /// sends its own there.
+    /// Whether an InternalIP is the one that `viewer` sends this node's traffic to. A node that
+    /// only adds another's address to its own would get that node's traffic, but one that prefers
+    /// it sends its own there.
     fn prefers(&self, claim: &Claim, viewer: Option<&Self>) -> bool {
         let Claim::InternalIp(address) = claim else {
             return true;

@@ -30,7 +30,7 @@ pub(crate) fn parse(body: &[u8]) -> Result<(Value, Option<String>), String> {
 fn first_document(body: &[u8], duplicates: DuplicateKeyPolicy) -> Result<Value, Error> {
     // File modes such as `0644` are octal.
     let mut value = decode(body, duplicates, true)?;
-    // `089` is a decimal number upstream, and a string here. Only the parser knows if it has quotes.
+    // `089` is a decimal number upstream, and a string here. Only the parser sees its quotes.
     if has_invalid_octal(&value) {
         adopt_numbers(&mut value, &decode(body, duplicates, false)?);
     }
