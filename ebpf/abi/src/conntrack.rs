@@ -92,6 +92,21 @@ impl Tuple {
         }
     }
 
+    /// The two addresses alone. No packet has such a tuple, since its protocol is 0.
+    #[inline(always)]
+    #[must_use]
+    pub const fn address_pair(&self) -> Self {
+        Self {
+            src: self.src,
+            dst: self.dst,
+            src_port: Be16::new(0),
+            dst_port: Be16::new(0),
+            proto: 0,
+            zone: 0,
+            pad: 0,
+        }
+    }
+
     /// Copies a tuple. For an assignment, the compiler spills all words to the stack first.
     #[inline(always)]
     pub const fn set(&mut self, to: &Self) {

@@ -19,7 +19,7 @@ use crate::step::Step;
 use crate::table::address::{find_endpoint, is_endpoint, is_uplink};
 use crate::table::conntrack::{may_be_tracked, read_entry};
 use crate::table::forwarded::{Forwarded, find_forwarded, store_forwarded};
-use crate::table::inherited::is_inherited;
+use crate::table::inherited::has_inherited_pair;
 use crate::table::policy::has_identity;
 
 /// Forwards a pod's packet that has passed the policies.
@@ -190,7 +190,7 @@ fn is_between_pods(cx: &mut Context, is_sender: bool) -> bool {
     };
     cx.is_on(ConfigFlags::BYPASS_ALL)
         && has_identity(peer)
-        && !(cx.is_on(ConfigFlags::INHERITS) && is_inherited(&cx.flow.tuple))
+        && !(cx.is_on(ConfigFlags::INHERITS) && has_inherited_pair(&cx.flow.tuple))
         && !is_translated_by_node(cx)
 }
 

@@ -10,3 +10,9 @@ use crate::maps::INHERITED;
 pub fn is_inherited(tuple: &Tuple) -> bool {
     INHERITED.get_ptr(&Tuple { zone: 0, ..*tuple }).is_some()
 }
+
+/// Whether netfilter has translated a flow between this tuple's two addresses (ADR 405).
+#[global]
+pub fn has_inherited_pair(tuple: &Tuple) -> bool {
+    INHERITED.get_ptr(&tuple.address_pair()).is_some()
+}

@@ -423,7 +423,7 @@ impl Inspector {
 
             // The replies look like packets between two pods.
             if bypasses_all && reply.dst == original.src {
-                tuples.insert(reply, Risk::Always);
+                tuples.extend(address_pairs(&reply));
             }
 
             // netfilter has masqueraded the flow to a port that programs could allocate too.
@@ -443,8 +443,9 @@ impl Inspector {
             let is_endpoint = |address| matches!(self.maps[ENDPOINTS].get(&address), Ok(Some(_)));
             let reserve = |reply: Tuple| {
                 if bypasses_all && (is_endpoint(reply.src) || is_endpoint(reply.dst)) {
-                    tuples.insert(reply, Risk::Always);
-                } else if matches!(local.get(&reply.src), Some(&(NODE_OWN | NODE_POD))) {
+                    tuples.extend(address_pairs(&reply));
+                }
+                if matches!(local.get(&reply.src), Some(&(NODE_OWN | NODE_POD))) {
                     tuples.entry(reply).or_insert(Risk::UnderPressure);
                 }
             };
@@ -503,6 +504,12 @@ impl Inspector {
             .map(|(socket, _)| socket)
             .collect())
     }
+}
+
+/// The entries that keep all packets between a flow's two addresses from the full bypass. A new
+/// connection may get the same ports, and only netfilter can then tell the two apart.
+fn address_pairs(flow: &Tuple) -> [(Tuple, Risk); 2] {
+    [*flow, flow.reversed()].map(|tuple| (tuple.address_pair(), Risk::Always))
 }
 
 /// Lists something in the calling thread's network namespace, and in the pods' that still exist.

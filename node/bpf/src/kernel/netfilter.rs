@@ -134,7 +134,7 @@ impl Conntrack {
     }
 }
 
-/// Visits the flows whose destination netfilter translates.
+/// Visits the flows whose destination netfilter translates, or only their source port.
 pub(crate) fn visit_translated(mut visit: impl FnMut(Flow)) -> io::Result<()> {
     let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, 0);
     let request = NetfilterMessage::new(header, ConntrackMessage::Get(Vec::new()));
@@ -143,7 +143,13 @@ pub(crate) fn visit_translated(mut visit: impl FnMut(Flow)) -> io::Result<()> {
             return;
         };
         // Without DNAT, replies come from the original destination.
-        if (flow.original.dst, flow.original.dst_port) != (flow.reply.src, flow.reply.src_port) {
+        let Flow {
+            original, reply, ..
+        } = &flow;
+        let has_dnat = (original.dst, original.dst_port) != (reply.src, reply.src_port);
+        // netfilter changes only the source port if another flow has the same replies.
+        let has_clashed = reply.dst == original.src && reply.dst_port != original.src_port;
+        if has_dnat || has_clashed {
             visit(flow);
         }
     })

@@ -1,17 +1,20 @@
 //! Packets of chained pods that skip the host stack.
 
-use std::io::{Read as _, Write as _};
-use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::io::{self, Read as _, Write as _};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
 
 use skep_abi::Metric;
 use skep_bpf::{Bypass, Datapath};
 use skep_netns::{ask, call_at, datagrams_at, on_one_cpu, there_and_back};
-use skep_testkit::wait_until;
+use skep_testkit::{Netns, wait_until};
+use socket2::{Domain, Socket, Type};
 
 use super::site::{LAYOUTS, Layout, Site, TIMEOUT, sh};
 use super::{assert_allowed, assert_denied};
 
 const TRIPS: u64 = 200;
+/// The source port of connections to a Service and to its backend.
+const SHARED_PORT: u16 = 20_000;
 
 fn site(layout: Layout, bypass: Bypass) -> Site {
     let mut site = Site::new(layout);
@@ -41,6 +44,24 @@ fn round_trips(stream: &mut TcpStream) {
         stream.write_all(b"x").unwrap();
         stream.read_exact(&mut [0]).unwrap();
     }
+}
+
+/// Connects from an IPv4 port that other sockets may have too, and reads the server's greeting.
+fn connect_from(pod: &Netns, port: u16, to: SocketAddr) -> TcpStream {
+    let connect = || {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        socket.set_reuse_address(true)?;
+        socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into())?;
+        socket.connect_timeout(&to.into(), TIMEOUT)?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
+        io::Result::Ok(TcpStream::from(socket))
+    };
+    let mut stream = pod.enter(connect).unwrap().unwrap();
+    let mut byte = [0];
+    while byte != *b"\n" {
+        stream.read_exact(&mut byte).unwrap();
+    }
+    stream
 }
 
 /// Both FINs must arrive.
@@ -109,10 +130,11 @@ fn the_full_bypass_leaves_netfilter_only_the_flows_that_need_it() {
     for layout in LAYOUTS {
         let mut site = site(layout, Bypass::Off);
         let services = ["near", "far"].map(|name| site.expose(name));
-        let call = |site: &Site, to| call_at(&site.pod("client").netns, to).unwrap().2;
+        site.add_pod("early", 0);
+        let call = |site: &Site, port, to| connect_from(&site.pod("early").netns, port, to);
         // kube-proxy translates the first two.
-        let mut older = Vec::from(services.map(|to| call(&site, to)));
-        older.push(call(&site, site.pod("far").at(0)));
+        let mut older = Vec::from(services.map(|to| call(&site, SHARED_PORT, to)));
+        older.push(call(&site, 0, site.pod("far").at(0)));
 
         // The bypass is turned on after the takeover.
         site.serve();
@@ -121,6 +143,8 @@ fn the_full_bypass_leaves_netfilter_only_the_flows_that_need_it() {
             site.on_node(node, Datapath::sync_bypass);
             site.on_node(node, Datapath::prune_inherited);
         }
+        // The replies to these have the same addresses and ports as those to the first two.
+        older.extend(["near", "far"].map(|name| call(&site, SHARED_PORT, site.pod(name).at(0))));
         for stream in &mut older {
             there_and_back(stream, 100_000);
         }
@@ -128,7 +152,7 @@ fn the_full_bypass_leaves_netfilter_only_the_flows_that_need_it() {
         let client = &site.pod("client").netns;
         for has_policies in [false, true] {
             if has_policies {
-                site.isolate("far", "Ingress", &["client"]);
+                site.isolate("far", "Ingress", &["client", "early"]);
                 site.isolate("client", "Egress", &["near", "far"]);
             }
             let targets = [servers(&site), services.into()].concat();
@@ -137,7 +161,9 @@ fn the_full_bypass_leaves_netfilter_only_the_flows_that_need_it() {
                     .iter()
                     .for_each(|to| close(assert_allowed(client, *to)));
             };
-            assert_eq!(filtered(&site, traffic), 0, "{layout:?}");
+            // The older connections may still owe a delayed ACK.
+            let is_bypassed = || Ok(filtered(&site, traffic) == 0);
+            wait_until(&format!("a bypass in {layout:?}"), TIMEOUT, is_bypassed).unwrap();
         }
         let stranger = &site.pod("stranger").netns;
         let far = site.pod("far").at(0);
