@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, ensure};
 use kube::{Client, Config};
 use skep_noded::{Handover, Mode, StandaloneSettings};
+use skep_server::ScaleToZeroAddon;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -30,6 +31,9 @@ pub(super) struct ServiceProxy {
     /// the network's CRDs and assigns load balancer addresses.
     #[arg(long, requires = "only", hide = true)]
     controller: bool,
+    /// The namespaces in which the chart's controller scales workloads to zero.
+    #[arg(long, requires = "controller", value_delimiter = ',', hide = true)]
+    scale_to_zero_namespaces: Vec<String>,
 }
 
 /// Runs a component until SIGINT or SIGTERM.
@@ -49,17 +53,8 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
         tracing::info!("stopping");
         stopping.cancel();
     });
-    if let Some(handover) = handover(args).filter(|_| args.proxy.controller) {
-        let client = client(args)?;
-        let publishing = skep_server::publish_cluster_policy(client.clone());
-        tokio::select! {
-            () = skep_noded::expire_claims(client, handover.claim_timeout, stop) => {}
-            () = publishing, if args.only == Some(Mode::Chained) => {}
-        }
-        return Ok(());
-    }
     if args.proxy.controller {
-        return skep_server::run_network_controller(client(args)?, args.name()?, stop).await;
+        return run_controller(args, stop).await;
     }
     if args.proxy.remove {
         return remove(args, stop).await;
@@ -73,6 +68,37 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
         .await;
     }
     run_service_proxy(args, stop).await
+}
+
+async fn run_controller(args: &super::Args, stop: CancellationToken) -> Result<()> {
+    let client = client(args)?;
+    let name = args.name()?;
+    let namespaces = &args.proxy.scale_to_zero_namespaces;
+    let scale_to_zero = (!namespaces.is_empty()).then(|| ScaleToZeroAddon {
+        namespaces: namespaces.iter().cloned().collect(),
+        takes_turns: handover(args).is_some(),
+        has_policies: matches!(args.only, Some(Mode::Chained | Mode::Network)),
+    });
+    let Some(handover) = handover(args) else {
+        return skep_server::run_network_controller(client, name, scale_to_zero, stop).await;
+    };
+
+    let publishing = skep_server::publish_cluster_policy(client.clone());
+    let expiring = skep_noded::expire_claims(client.clone(), handover.claim_timeout, stop.clone());
+    let claims = async {
+        tokio::select! {
+            () = expiring => {}
+            () = publishing, if args.only == Some(Mode::Chained) => {}
+        }
+        anyhow::Ok(())
+    };
+    let scaling = async {
+        match scale_to_zero {
+            Some(options) => skep_server::run_scale_to_zero(client, name, options, stop).await,
+            None => Ok(()),
+        }
+    };
+    tokio::try_join!(claims, scaling).map(drop)
 }
 
 /// A proxy that takes turns with kube-proxy reports a failed start on its Node, which brings

@@ -66,7 +66,8 @@ controllers! {
     TtlAfterFinished, "ttl-after-finished-controller", |context, _| task(ttlafterfinished::run(context));
     Disruption, "disruption-controller", |context, _| task(disruption::run(context));
     HorizontalPodAutoscaler, "horizontal-pod-autoscaler-controller", |context, _| task(podautoscaler::run(context));
-    ScaleToZero, "scale-to-zero-controller", |context, _| task(scaletozero::run(context));
+    ScaleToZero, "scale-to-zero-controller",
+        |context, options| task(scaletozero::run(context, options.scale_to_zero_addon.clone()));
     EndpointSlice, "endpointslice-controller", |context, _| task(endpointslice::run(context));
     EndpointSliceMirroring, "endpointslice-mirroring-controller", |context, _| task(endpointslice::mirror(context));
     Endpoints, "endpoints-controller", |context, _| task(endpoints::run(context));

@@ -15,5 +15,7 @@ mod run;
 mod settings;
 mod status;
 
+pub(crate) use annotations::{DESIRED_REPLICAS, MAX_REPLICAS};
+pub(crate) use hash::POD_TEMPLATE_HASH;
 pub(crate) use run::run;
 pub(crate) use settings::scaled_value;

@@ -88,6 +88,7 @@ pub use crate::options::{
     CertificateOrder, NodeHealth, Options, PodRange, PodRangeError, Sign, SignToken, Signer,
     TokenSigner,
 };
+pub use crate::scaletozero::ScaleToZeroAddon;
 
 /// Runs the controllers until `stop` is cancelled. They use the client of the informers. They wait
 /// until the API is reachable. A controller that ends early is restarted.

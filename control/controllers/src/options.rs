@@ -188,4 +188,6 @@ pub struct Options {
     pub ingress: bool,
     /// The cloud provider plugin. `None` on bare metal.
     pub cloud: Option<crate::cloud::client::Plugin>,
+    /// Set if workloads are scaled to zero in a cluster without Skep's API server.
+    pub scale_to_zero_addon: Option<crate::ScaleToZeroAddon>,
 }

@@ -19,6 +19,12 @@ pub(crate) enum ScaleError {
     Api(Box<Error>),
 }
 
+impl From<Error> for ScaleError {
+    fn from(error: Error) -> Self {
+        Self::Api(error.into())
+    }
+}
+
 impl ScaleError {
     /// Whether the object, or its `scale` subresource, does not exist.
     pub(crate) fn is_not_found(&self) -> bool {
@@ -34,6 +40,7 @@ fn is_not_found(error: &Error) -> bool {
 pub(crate) struct Resources {
     client: Client,
     known: Mutex<HashMap<GroupVersionKind, ApiResource>>,
+    params: PostParams,
 }
 
 impl Resources {
@@ -41,7 +48,14 @@ impl Resources {
         Self {
             client,
             known: Mutex::default(),
+            params: PostParams::default(),
         }
+    }
+
+    /// Writes under this field manager's name.
+    pub(crate) fn with_manager(mut self, name: &str) -> Self {
+        self.params.field_manager = Some(name.to_owned());
+        self
     }
 
     /// The resource of a kind.
@@ -124,10 +138,7 @@ impl Resources {
         let mut retries = 0..if replicas == 0 { 0 } else { CONFLICT_RETRIES };
         loop {
             scale.spec.get_or_insert_default().replicas = Some(replicas);
-            match api
-                .replace_scale(&name, &PostParams::default(), &scale)
-                .await
-            {
+            match api.replace_scale(&name, &self.params, &scale).await {
                 Err(Error::Api(status)) if status.is_conflict() && retries.next().is_some() => {
                     scale = api.get_scale(&name).await?;
                 }

@@ -9,17 +9,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{
-    Container, ContainerPort, Namespace, Pod, PodSpec, PodTemplateSpec, Service,
-};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use k8s_openapi::api::core::v1::{Namespace, Pod, PodSpec, PodTemplateSpec, Service};
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client};
 use serde_json::Value;
 use skep_fair::FairPool;
-use skep_netmodel::Direction;
 use skep_netmodel::reference::{Cluster, Party, Target, allowed, allowed_at_node};
-use skep_netmodel::sleep::{self, Phase};
+use skep_netmodel::{CalledPort, Direction, future_backend, sleep};
 use skep_netstream::v1::WakeRequest;
 use skep_telemetry::{Component, Counter, Family, Labels};
 use tonic::Status;
@@ -32,8 +28,6 @@ use crate::observed::decode;
 use crate::record::Encoded;
 use crate::state::State;
 
-/// For this many seconds after a wake, requests come from nodes that have not seen it yet.
-const JUST_AWAKE_S: std::ops::Range<i64> = 0..2;
 const ATTEMPTS_MAX: usize = 4;
 
 pub(crate) struct Waker {
@@ -112,7 +106,12 @@ impl Waker {
                     .template(&request.namespace, &state.target)
                     .await
                     .map_err(unavailable)?;
-                let (pod, port) = backend(&service, template, request).ok_or_else(unknown)?;
+                let called = CalledPort {
+                    name: &request.port_name,
+                    protocol: &request.protocol,
+                    range_port: request.port.try_into().map_err(|_| unknown())?,
+                };
+                let (pod, port) = future_backend(&service, template, called).ok_or_else(unknown)?;
                 let is_in_host = pod
                     .spec
                     .as_ref()
@@ -156,13 +155,7 @@ impl Waker {
                     return Ok(false);
                 }
             }
-            let now = skep_wallclock::now();
-            let is_late = state.phase == Phase::Awake
-                && JUST_AWAKE_S.contains(&(now.as_second() - state.since.as_second()));
-            if is_late
-                || state.phase == Phase::Waking
-                || state.wake_requested.replace(now).is_some()
-            {
+            if !state.request_wake(skep_wallclock::now()) {
                 return Ok(true);
             }
             sleep::State::set(&mut service, Some(&state));
@@ -372,66 +365,4 @@ fn candidates(nodes: &BTreeMap<String, NodePeer>, pod: &PodSpec) -> Vec<(String,
 
 fn unknown() -> Status {
     Status::not_found("no Service with this name and port scales to zero")
-}
-
-/// The pod that would get the connection, and its port. The pod has no other ports, so that the
-/// work is linear in the size of the policies.
-fn backend(
-    service: &Service,
-    template: PodTemplateSpec,
-    request: &WakeRequest,
-) -> Option<(Pod, u16)> {
-    let spec = service.spec.as_ref()?;
-    let own = spec
-        .ports
-        .iter()
-        .flatten()
-        .find(|port| port.name.as_deref().unwrap_or_default() == request.port_name)?;
-    let mut pod = template.spec.unwrap_or_default();
-    let containers = pod
-        .containers
-        .iter()
-        .chain(pod.init_containers.iter().flatten());
-    let is_named = |port: &&ContainerPort| {
-        port.name.is_some() && port.protocol.as_deref().unwrap_or("TCP") == request.protocol
-    };
-    let named = containers
-        .flat_map(|one| one.ports.iter().flatten())
-        .filter(is_named);
-    let number = match &own.target_port {
-        _ if request.port != 0 => request.port.try_into().ok()?,
-        Some(IntOrString::Int(number)) => *number,
-        Some(IntOrString::String(name)) => named
-            .clone()
-            .find(|port| port.name.as_ref() == Some(name))
-            .map_or(own.port, |port| port.container_port),
-        None => own.port,
-    };
-    let ports = Some(
-        named
-            .filter(|port| port.container_port == number)
-            .take(8)
-            .cloned()
-            .collect(),
-    );
-    pod.containers = vec![Container {
-        ports,
-        ..Container::default()
-    }];
-    let mut metadata = ObjectMeta {
-        namespace: service.metadata.namespace.clone(),
-        ..template.metadata.unwrap_or_default()
-    };
-    metadata
-        .labels
-        .get_or_insert_default()
-        .extend(spec.selector.clone().unwrap_or_default());
-    Some((
-        Pod {
-            metadata,
-            spec: Some(pod),
-            status: None,
-        },
-        number.try_into().ok()?,
-    ))
 }

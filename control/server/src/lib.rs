@@ -70,12 +70,14 @@ pub use discovery::{ca_hash, ca_hashes};
 pub use kubeconfig::{kubeconfig, write_kubeconfig};
 pub use ledger::{LEDGER_FILE, count_saved_revocations};
 pub use membership::{ServerEntry, has_joined, join, list_servers, remove_server};
-pub use network_controller::{publish_cluster_policy, run_network_controller};
+pub use network_controller::{publish_cluster_policy, run_network_controller, run_scale_to_zero};
 pub use pki::{Identity, Phase, Version};
 pub use rotation::{RotationStatus, advance_rotation, cluster_trust, rotation_status};
 pub use skep_apiserver::{AccessOptions, AuditOptions, dns_address};
 pub use skep_backup::{Place, Schedule};
-pub use skep_controllers::{CloudPlugin, IssuedCertificate, PodRange, PodRangeError};
+pub use skep_controllers::{
+    CloudPlugin, IssuedCertificate, PodRange, PodRangeError, ScaleToZeroAddon,
+};
 pub use skep_etcd::{ClientOptions, Credentials};
 pub use skep_https::ClusterTrust;
 pub use skep_registry::check_pod;

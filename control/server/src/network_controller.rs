@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use futures::FutureExt as _;
 use kube::Client;
-use skep_controllers::{Controller, Options};
+use skep_controllers::{Controller, Options, ScaleToZeroAddon};
 use skep_informer::Informers;
 use tokio_util::sync::CancellationToken;
 
@@ -16,14 +16,16 @@ const LEASE: &str = "skep-network-controller";
 /// Nodes cannot list their inputs while a CRD is missing, so a deleted one is created again.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Keeps the network's CRDs in place, and assigns load balancer addresses while it holds its Lease.
-/// Returns when `stop` is cancelled, or the Lease is lost.
+/// Keeps the network's CRDs in place. While it holds its Lease, it assigns load balancer addresses,
+/// and scales workloads to zero if that is on. Returns when `stop` is cancelled, or the Lease is
+/// lost.
 ///
 /// # Errors
 /// The controller has panicked.
 pub async fn run_network_controller(
     client: Client,
     identity: String,
+    scale_to_zero: Option<ScaleToZeroAddon>,
     stop: CancellationToken,
 ) -> Result<()> {
     let publish = async {
@@ -38,24 +40,60 @@ pub async fn run_network_controller(
             tokio::time::sleep(PUBLISH_INTERVAL).await;
         }
     };
-    let disabled = Controller::ALL
-        .into_iter()
-        .filter(|it| *it != Controller::ServiceLb)
-        .collect();
-    let informers = Informers::new(client.clone(), stop.clone());
-    let assign = skep_controllers::run(
-        informers,
-        Options {
-            disabled,
-            ..Options::default()
-        },
-        stop.clone(),
-    );
-    let candidate = Candidate::new(client.clone(), LEASE, LEASE, identity, &stop);
+    let mut enabled = vec![Controller::ServiceLb];
+    enabled.extend(scale_to_zero.as_ref().map(|_| Controller::ScaleToZero));
     tokio::select! {
         never = publish => never,
-        led = candidate.lead(&stop, assign.map(Ok)) => led,
+        led = lead(&client, identity, &enabled, scale_to_zero, &stop) => led,
     }
+}
+
+/// Scales workloads to zero whenever it holds the controller's Lease, until `stop`. It is for the
+/// modes whose controller has other work that must go on without the Lease.
+///
+/// # Errors
+/// The controller has panicked.
+pub async fn run_scale_to_zero(
+    client: Client,
+    identity: String,
+    options: ScaleToZeroAddon,
+    stop: CancellationToken,
+) -> Result<()> {
+    while !stop.is_cancelled() {
+        let term = stop.child_token();
+        let _ends = term.clone().drop_guard();
+        let enabled = [Controller::ScaleToZero];
+        lead(
+            &client,
+            identity.clone(),
+            &enabled,
+            Some(options.clone()),
+            &term,
+        )
+        .await?;
+    }
+    Ok(())
+}
+
+async fn lead(
+    client: &Client,
+    identity: String,
+    enabled: &[Controller],
+    scale_to_zero_addon: Option<ScaleToZeroAddon>,
+    stop: &CancellationToken,
+) -> Result<()> {
+    let others = Controller::ALL
+        .into_iter()
+        .filter(|it| !enabled.contains(it));
+    let options = Options {
+        disabled: others.collect(),
+        scale_to_zero_addon,
+        ..Options::default()
+    };
+    let informers = Informers::new(client.clone(), stop.clone());
+    let controllers = skep_controllers::run(informers, options, stop.clone());
+    let candidate = Candidate::new(client.clone(), LEASE, LEASE, identity, stop);
+    candidate.lead(stop, controllers.map(Ok)).await
 }
 
 /// Keeps the CRD of ClusterNetworkPolicy in place, for the mode `chained`. Never returns.

@@ -61,6 +61,8 @@ flags! {
         const CUSTOM_ROUTING = 1 << 10;
         /// The bytes of new connections are counted.
         const METERED = 1 << 11;
+        /// A service has [`crate::SvcFlags::ANSWERS_EMPTY`], so cookies may be under way.
+        const ANSWERS_EMPTY = 1 << 12;
         /// Cluster IPs are served to other hosts, on all interfaces (ADR 378).
         const ROUTED_CLUSTER_IPS = 1 << 15;
         /// No program is attached to sockets or interfaces (ADR 349).

@@ -235,8 +235,8 @@ flags! {
         const METERED = 1 << 5;
         /// The client has answered a SYN cookie, so sequence numbers are translated (ADR 385).
         const PROXIED = 1 << 6;
-        /// The connection's service has [`crate::SvcFlags::SLEEPS`].
-        const SLEEPS = 1 << 7;
+        /// The client is a socket of the host that is connected to the wait address (ADR 353).
+        const DIVERTED = 1 << 7;
     }
 }
 

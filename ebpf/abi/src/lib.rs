@@ -8,6 +8,7 @@
 
 #![no_std]
 
+mod activity;
 mod affinity;
 mod announce;
 mod balance;
@@ -51,6 +52,7 @@ pub use net::{Be16, Ip4, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_
 pub use plain::Plain;
 
 map::modules_with_maps! {
+    activity,
     affinity,
     announce,
     balance,

@@ -29,8 +29,8 @@ flags! {
     pub struct SockFlags: u8 {
         /// The connection counts in `CONNECTIONS`.
         const COUNTED = 1 << 0;
-        /// The connection's service has [`crate::SvcFlags::SLEEPS`].
-        const SLEEPS = 1 << 1;
+        /// The kubelet connects to an address in `ACTIVITY`. The socket has no service.
+        const PROBE = 1 << 1;
         /// The connection counts in `SESSIONS` while it is established.
         const SESSION = 1 << 2;
     }

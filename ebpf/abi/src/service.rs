@@ -86,8 +86,7 @@ flags! {
         /// The frontend is from `spec.externalIPs`. It does not apply to the daemons' connections,
         /// or to packets for a socket of the host.
         const EXTERNAL_IP = 1 << 12;
-        /// The service scales to zero. Its use is recorded in `LAST_USED`, and new connections wait
-        /// while it has no backend.
+        /// The service scales to zero. New connections wait while it has no backend.
         const SLEEPS = 1 << 13;
         /// With [`SvcFlags::SLEEPS`]: all new connections wait.
         const DRAINING = 1 << 14;
@@ -95,6 +94,9 @@ flags! {
         const ASLEEP = 1 << 15;
         /// The service has a port range, so its connections may have any port of a backend.
         const PORT_RANGE = 1 << 16;
+        /// With [`SvcFlags::SLEEPS`]: a TCP connection from outside that would wait gets a SYN
+        /// cookie, and its first data waits instead (ADR 412).
+        const ANSWERS_EMPTY = 1 << 17;
         /// A client has one backend for all ports of the Service, and keeps it while it has an open
         /// connection (ADR 376).
         const SERVICE_AFFINITY = 1 << 20;

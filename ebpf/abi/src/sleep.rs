@@ -2,7 +2,7 @@
 
 use crate::map::maps;
 use crate::plain::layout;
-use crate::{F_MMAPABLE, Ip, Ip4, Map as _, Svc, SvcFlags, SvcKey, Tuple};
+use crate::{Ip, Ip4, Map as _, Svc, SvcFlags, SvcKey, Tuple};
 
 maps! {
     mod sleep;
@@ -13,13 +13,12 @@ maps! {
         entries: 1 << 18,
     }
 
-    /// When each service that scales to zero was last used, in nanoseconds of the monotonic clock.
-    LAST_USED: Array<u32, u64> by Programs {
-        // Ids that differ by this number share a row, which the daemon avoids (ADR 366).
-        entries: 1 << 17,
-        flags: F_MMAPABLE,
-        value_name: "time_ns",
-        kept_or_else: Some("Services without an open connection may scale to zero early"),
+    /// Until when new TCP connections wait although their service has backends, in nanoseconds of
+    /// the monotonic clock. The daemon then decides when each one goes on (ADR 412).
+    HOLDS: Array<u32, u64> by Daemon {
+        // The connections of a service that shares a row only take a detour.
+        entries: 4_096,
+        value_name: "until_ns",
     }
 }
 
@@ -57,7 +56,7 @@ pub struct WaitingHeader {
 }
 
 impl Svc {
-    /// Whether a new connection waits.
+    /// Whether a new connection waits, whatever `HOLDS` says.
     #[inline(always)]
     pub const fn makes_wait(&self) -> bool {
         let is_asleep = self.flags.contains(SvcFlags::ASLEEP);
@@ -86,10 +85,10 @@ impl Ip {
     }
 }
 
-/// The row of a service in `LAST_USED`.
+/// The row of a service in `HOLDS`.
 #[inline(always)]
-pub const fn last_used_row(service: u32) -> u32 {
-    service % LAST_USED::SPEC.entries
+pub const fn hold_row(service: u32) -> u32 {
+    service % HOLDS::SPEC.entries
 }
 
 layout! {

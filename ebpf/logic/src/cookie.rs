@@ -101,12 +101,18 @@ impl Cookie {
         now: u32,
         hash: impl FnOnce(u32, PackedOffer) -> u32,
     ) -> Option<u32> {
+        // If the client's ACK is lost, a window probe follows, which may repeat the SYN's number.
+        let distance = self.distance(seq, now, hash);
+        (distance <= 1).then_some(seq.wrapping_sub(distance))
+    }
+
+    /// How far `seq` lies after the SYN that got this cookie. Without one, any number below 2²³.
+    #[inline(always)]
+    pub fn distance(self, seq: u32, now: u32, hash: impl FnOnce(u32, PackedOffer) -> u32) -> u32 {
         let current = cookie_epoch(now);
         let epoch = current.wrapping_sub((current ^ self.0 >> HASH_BITS) & 1);
         let syn_seq = self.0.wrapping_sub(hash(epoch, self.offer()));
-        // If the client's ACK is lost, a window probe follows, which may repeat the SYN's number.
-        let distance = seq.wrapping_sub(syn_seq) & HASH_MASK;
-        (distance <= 1).then_some(seq.wrapping_sub(distance))
+        seq.wrapping_sub(syn_seq) & HASH_MASK
     }
 }
 

@@ -6,6 +6,7 @@
 
 #![no_std]
 
+mod activity;
 mod attempt;
 mod bucket;
 mod checksum;
@@ -30,6 +31,7 @@ mod window;
 
 use skep_abi::Tuple;
 
+pub use activity::{data_ports, ignores_port, ignores_source, is_probe, probe_slot};
 pub use attempt::{attempt_slot, note_answer, note_attempt};
 pub use bucket::Position;
 pub use conntrack::{
@@ -57,11 +59,11 @@ pub use rewrite::{
 pub use sctp::crc32c_multiply;
 pub use service::{
     Action, BackendTables, Call, Caller, Client, Decision, Deferral, FrontendTables, History,
-    Liveness, Query, Recalled, Socket, Tables, Target, Trie, affinity_key, choose, decide,
+    Liveness, Query, Recalled, Socket, Tables, Target, Trie, Waited, affinity_key, choose, decide,
     decide_call, decide_first_datagram, deferral, find, follow_affinity, is_any_node,
     is_deterministic, is_in_place, is_same, is_service_address, is_sticky, join_session,
     joins_session, keep, less_loaded, liveness, lookup, place, recall_affinity, select,
-    session_liveness, store_affinity, usable,
+    session_liveness, store_affinity, usable, waits,
 };
 pub use synproxy::{
     Handshake, Proxied, Treatment, backend_syn, cookie_syn_ack, handshake_len, prepare_proxy,

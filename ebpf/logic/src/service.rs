@@ -30,6 +30,7 @@ pub use self::frontend::{FrontendTables, Trie, find, is_any_node, is_service_add
 pub use self::session::{
     decide_first_datagram, join_session, joins_session, liveness, session_liveness,
 };
+pub use self::sleep::{Waited, waits};
 pub use self::socket::{Action, Call, Deferral, Socket, decide_call, deferral};
 
 /// The kind of client, which selects the traffic policy and the addresses that serve node ports.
@@ -163,8 +164,8 @@ pub enum Decision {
 /// The methods here and in the supertraits that have a default only call the function of the same
 /// name. Programs override them with global functions, which the verifier checks once (ADR 110).
 pub trait Tables: FrontendTables + BackendTables {
-    /// Records that a Service that scales to zero is in use.
-    fn note_use(&self, service: u32);
+    /// Whether the service's time in `HOLDS` lies ahead.
+    fn is_held(&self, service: u32) -> bool;
 
     /// See [`lookup`].
     #[inline(always)]
@@ -186,8 +187,8 @@ pub trait Caller {
     fn query(&mut self) -> (&Tuple, &mut Query);
     /// Whether the flow may be new. If not, it is a connection whose entry was lost.
     fn opens(&self) -> bool;
-    /// Whether the flow has already waited for its Service, which did not wake in time.
-    fn has_timed_out(&self) -> bool;
+    /// Whether the flow has already waited for its Service.
+    fn waited(&self) -> Waited;
     /// Overrules the result of [`lookup`], usually because something else owns the flow.
     fn screen(&mut self, found: Decision) -> Decision;
     /// Sets [`Query::history`] and [`Query::previous`], for the frontend that was found.
@@ -205,10 +206,9 @@ pub fn decide<T: Tables, C: Caller>(tables: &T, caller: &mut C) -> Decision {
     }
 
     if caller.opens() {
-        match sleep::admit(tables, caller.query().1) {
-            Decision::Serve => {}
-            Decision::Wait if caller.has_timed_out() => return Decision::NoBackend,
-            held => return held,
+        let admitted = sleep::admit(tables, caller);
+        if admitted != Decision::Serve {
+            return admitted;
         }
     } else {
         // Any other backend would reset the connection.

@@ -1,5 +1,6 @@
 //! The programs, by where they are attached.
 
+mod activity;
 mod capture;
 mod cgroup;
 mod chained;

@@ -1,5 +1,6 @@
 //! The tables that programs consult.
 
+pub mod activity;
 pub mod address;
 pub mod affinity;
 pub mod backend;

@@ -49,11 +49,15 @@ pub const RUNS_CLIENTS: &str = "network.skep.io/runs-clients";
 /// The prefix of all these annotations.
 pub const PREFIX: &str = "service.skep.io/";
 /// All annotations that have an effect on a Service.
-pub const SERVICE_ANNOTATIONS: [&str; 16] = [
+pub const SERVICE_ANNOTATIONS: [&str; 20] = [
     AFFINITY_SCOPE,
     BACKUP,
+    sleep::EMPTY_CONNECTIONS,
     FORWARDING_MODE,
+    sleep::IDLE_CONNECTIONS,
     sleep::IDLE,
+    sleep::IGNORED_PORTS,
+    sleep::IGNORED_SOURCES,
     ALGORITHM,
     LOAD_BALANCER_IPS,
     SHARING_KEY,

@@ -1,8 +1,11 @@
-//! Scale from zero (ADR 354): a Service's annotations, its state, and what nodes report about it.
+//! Scale to zero (ADR 354): a Service's annotations, its state, and what nodes report about it.
 //!
 //! The state is in the Service's status, where neither a replaced manifest nor its author can
 //! change it. The API server adds it when it has authorized the annotations, which do nothing
 //! without it.
+
+mod exclusions;
+pub mod report;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,11 +13,12 @@ use std::fmt;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use crate::Invalid;
+pub use self::exclusions::{Exclusions, IGNORED_PORTS, IGNORED_SOURCES};
+use crate::{FORWARDING_MODE, Invalid};
 
-/// Annotation of a Service: the seconds without a connection until its workload is scaled to zero.
+/// Annotation of a Service: the seconds without use until its workload is scaled to zero.
 pub const IDLE: &str = "service.skep.io/idle-seconds";
 /// Annotation of a Service: its workload, as a [`Target`].
 pub const TARGET: &str = "service.skep.io/scale-target";
@@ -22,15 +26,28 @@ pub const TARGET: &str = "service.skep.io/scale-target";
 pub const WAKE_TIMEOUT: &str = "service.skep.io/wake-timeout-seconds";
 /// Annotation of a Service: `true` keeps its workload from being scaled in either direction.
 pub const PAUSED: &str = "service.skep.io/scale-paused";
-/// All annotations for scaling to zero.
-pub const ANNOTATIONS: [&str; 4] = [IDLE, TARGET, WAKE_TIMEOUT, PAUSED];
-/// The path at which a node answers a posted list of `namespace/name` with an optional
-/// [`Activity`] for each.
-pub const ACTIVITY_PATH: &str = "/skep/net/activity";
-/// The Services whose connections a node is asked about in one request. Further ones wait for the
-/// next.
-#[doc(alias = "limit")]
-pub const ACTIVITY_SERVICES_MAX: usize = 4_096;
+/// Annotation of a Service: whether to `count` an open connection without data as use, or to
+/// `ignore` it.
+pub const IDLE_CONNECTIONS: &str = "service.skep.io/idle-connections";
+/// Annotation of a Service: whether TCP connections from outside `wake` it at once, or nodes
+/// `answer` their handshakes, so that only data wakes it.
+pub const EMPTY_CONNECTIONS: &str = "service.skep.io/empty-connections";
+/// All annotations of a Service for scaling to zero.
+pub const ANNOTATIONS: [&str; 8] = [
+    IDLE,
+    TARGET,
+    WAKE_TIMEOUT,
+    PAUSED,
+    IDLE_CONNECTIONS,
+    EMPTY_CONNECTIONS,
+    IGNORED_PORTS,
+    IGNORED_SOURCES,
+];
+/// Annotation that the controller gives a workload at zero: its replicas and its pod template from
+/// before. It outlives the Service.
+pub const BEFORE_SLEEP: &str = "service.skep.io/before-sleep";
+/// The types of the conditions in which a Service has its [`State`].
+pub const CONDITIONS: [&str; 3] = [ASLEEP, WAKE_REQUESTED, READINESS_UNKNOWN];
 /// The longest wake timeout of a Service, in seconds. Linux gives up a `connect()` soon after.
 #[doc(alias = "limit")]
 pub const WAKE_TIMEOUT_MAX_S: u32 = 120;
@@ -38,10 +55,12 @@ pub const WAKE_TIMEOUT_MAX_S: u32 = 120;
 const WAKE_TIMEOUT_DEFAULT_S: u32 = 60;
 const IDLE_MAX_S: u32 = 30 * 24 * 3_600;
 /// Nodes get no more of an annotation.
-const TARGET_LEN_MAX: usize = 256;
-/// The types of the conditions.
+const VALUE_LEN_MAX: usize = 256;
+/// For this many seconds after a wake, requests come from nodes that have not seen it yet.
+const JUST_AWAKE_S: std::ops::Range<i64> = 0..2;
 const ASLEEP: &str = "Asleep";
 const WAKE_REQUESTED: &str = "WakeRequested";
+const READINESS_UNKNOWN: &str = "ReadinessUnknown";
 
 /// A workload with the `scale` subresource, in the Service's namespace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -65,6 +84,12 @@ pub struct Settings {
     pub wake_timeout_s: u32,
     /// [`PAUSED`]
     pub is_paused: bool,
+    /// [`IDLE_CONNECTIONS`] is `ignore`.
+    pub ignores_idle_connections: bool,
+    /// [`EMPTY_CONNECTIONS`] is `answer`.
+    pub answers_empty_connections: bool,
+    /// The traffic that is no use of the Service.
+    pub exclusions: Exclusions,
 }
 
 /// What nodes do with a new connection. In all phases it waits if there is no backend.
@@ -93,34 +118,20 @@ pub struct State {
     pub replicas: i32,
     /// When a node reported a waiting connection, until the controller has acted on it.
     pub wake_requested: Option<Timestamp>,
+    /// Whether an endpoint may be ready before its server listens. Nodes then keep connections
+    /// waiting until the port is open.
+    pub is_readiness_unknown: bool,
 }
 
-/// What a node needs of the settings and the state.
+/// What a node's service tables and its ingress proxy need of the settings and the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Sleep {
-    /// [`IDLE`]
-    pub idle_s: u32,
     /// [`WAKE_TIMEOUT`]
     pub wake_timeout_s: u32,
     /// Never `Waking`.
     pub phase: Phase,
-    /// When the phase began, in seconds since the Unix epoch. It tells one drain from the next.
-    pub since_s: i64,
-}
-
-/// A node's connections to a Service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Activity {
-    /// Seconds since the last one; 0 if one is open or waits.
-    pub idle_s: u32,
-    /// The same, but datagrams count at their backend's node, once they have passed all policies.
-    /// 0 if the node cannot tell. A Service is idle if either number says so on all nodes.
-    #[serde(default)]
-    pub delivered_idle_s: u32,
-    /// [`Sleep::since_s`], if [`Phase::Draining`] was in the kernel before the node looked.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub draining_since_s: Option<i64>,
+    /// [`Settings::answers_empty_connections`]
+    pub answers_empty_connections: bool,
 }
 
 impl Target {
@@ -139,7 +150,7 @@ impl Target {
             "replicationcontrollers" => (kind, ""),
             _ => kind.split_once('.')?,
         };
-        let is_short = resource.len() + group.len() + name.len() + 2 <= TARGET_LEN_MAX;
+        let is_short = resource.len() + group.len() + name.len() + 2 <= VALUE_LEN_MAX;
         let is_valid = is_short && kind.split('.').chain(name.split('.')).all(is_label);
         is_valid.then(|| Self {
             group: group.to_owned(),
@@ -189,18 +200,32 @@ impl Settings {
             true => seconds(WAKE_TIMEOUT, WAKE_TIMEOUT_MAX_S)?,
             false => WAKE_TIMEOUT_DEFAULT_S,
         };
-        let is_paused = all.get(PAUSED).map_or(Ok(false), |text| {
-            let invalid = |_| Invalid::new(PAUSED, text, "must be true or false");
-            text.parse().map_err(invalid)
-        })?;
+        // The first value is the default.
+        let is_second = |key: &'static str, [first, second]: [&str; 2]| match all.get(key) {
+            Some(text) if text != first && text != second => {
+                let detail = format!("must be {first} or {second}");
+                Err(Invalid::new(key, text, detail))
+            }
+            text => Ok(text.is_some_and(|text| text == second)),
+        };
+        let settings = Self {
+            target,
+            idle_s,
+            wake_timeout_s,
+            is_paused: is_second(PAUSED, ["false", "true"])?,
+            ignores_idle_connections: is_second(IDLE_CONNECTIONS, ["count", "ignore"])?,
+            answers_empty_connections: is_second(EMPTY_CONNECTIONS, ["wake", "answer"])?,
+            exclusions: Exclusions::parse(all)?,
+        };
+
+        // The node that has answered a handshake must see the backend's replies.
+        if settings.answers_empty_connections && value(FORWARDING_MODE) == "dsr" {
+            let detail = format!("must be wake if {FORWARDING_MODE} is dsr");
+            return Err(Invalid::new(EMPTY_CONNECTIONS, "answer", detail));
+        }
         match obstacle(service) {
             Some(detail) => Err(Invalid::new(IDLE, value(IDLE), detail)),
-            None => Ok(Some(Self {
-                target,
-                idle_s,
-                wake_timeout_s,
-                is_paused,
-            })),
+            None => Ok(Some(settings)),
         }
     }
 
@@ -264,7 +289,19 @@ impl State {
             since: now,
             replicas: 0,
             wake_requested: None,
+            is_readiness_unknown: false,
         }
+    }
+
+    /// Records that a connection waits. Returns whether that is a change.
+    pub fn request_wake(&mut self, now: Timestamp) -> bool {
+        let age_s = now.as_second() - self.since.as_second();
+        let is_late = self.phase == Phase::Awake && JUST_AWAKE_S.contains(&age_s);
+        let is_new = !is_late && self.wake_requested.is_none();
+        if is_new {
+            self.wake_requested = Some(now);
+        }
+        is_new
     }
 
     /// `None` if the Service has no valid one.
@@ -280,6 +317,7 @@ impl State {
             since: own.last_transition_time.0,
             replicas: replicas.parse().ok().filter(|replicas| *replicas >= 0)?,
             wake_requested: condition(service, WAKE_REQUESTED).map(|it| it.last_transition_time.0),
+            is_readiness_unknown: condition(service, READINESS_UNKNOWN).is_some(),
         })
     }
 
@@ -287,7 +325,7 @@ impl State {
     pub fn set(service: &mut Service, state: Option<&Self>) {
         let status = service.status.get_or_insert_default();
         let mut all = status.conditions.take().unwrap_or_default();
-        all.retain(|one| one.type_ != ASLEEP && one.type_ != WAKE_REQUESTED);
+        all.retain(|one| !CONDITIONS.contains(&one.type_.as_str()));
         let new = |type_: &str, is_true: bool, reason: &str, message: String, time: Timestamp| {
             Condition {
                 type_: type_.to_owned(),
@@ -304,6 +342,7 @@ impl State {
             since,
             replicas,
             wake_requested,
+            is_readiness_unknown,
         }) = state
         {
             let message = match replicas {
@@ -321,6 +360,10 @@ impl State {
                 wake_requested
                     .map(|time| new(WAKE_REQUESTED, true, "ConnectionWaits", String::new(), time)),
             );
+            if *is_readiness_unknown {
+                let message = "connections wait until a pod's port is open".to_owned();
+                all.push(new(READINESS_UNKNOWN, true, "NotProbed", message, *since));
+            }
         }
         status.conditions = (!all.is_empty()).then_some(all);
     }
@@ -330,34 +373,27 @@ impl Sleep {
     /// `None` if the Service does not scale to zero, or if that is paused.
     pub fn of(service: &Service) -> Option<Self> {
         let own = condition(service, ASLEEP)?;
-        let Settings {
-            idle_s,
-            wake_timeout_s,
-            ..
-        } = Settings::of(service).filter(|settings| !settings.is_paused)?;
-        let phase = Phase::of(own).map(|phase| {
-            if phase == Phase::Waking {
-                Phase::Asleep
-            } else {
-                phase
-            }
-        })?;
+        let settings = Settings::of(service).filter(|settings| !settings.is_paused)?;
+        let phase = match Phase::of(own)? {
+            Phase::Waking => Phase::Asleep,
+            phase => phase,
+        };
         Some(Self {
-            idle_s,
-            wake_timeout_s,
+            wake_timeout_s: settings.wake_timeout_s,
             phase,
-            since_s: own.last_transition_time.0.as_second(),
+            answers_empty_connections: settings.answers_empty_connections,
         })
     }
 
-    /// The part of a Service's conditions that [`Sleep::of`] reads. Its size is bounded.
+    /// The conditions of a Service that nodes read. Their size is bounded.
     pub fn conditions(service: &Service) -> Option<Vec<Condition>> {
-        let own = condition(service, ASLEEP).filter(|own| Phase::of(own).is_some())?;
-        Some(vec![Condition {
-            status: String::new(),
-            message: String::new(),
-            ..own.clone()
-        }])
+        let state = State {
+            wake_requested: None,
+            ..State::of(service)?
+        };
+        let mut bare = Service::default();
+        State::set(&mut bare, Some(&state));
+        bare.status?.conditions
     }
 }
 
@@ -422,6 +458,22 @@ mod tests {
                 &spec,
                 PAUSED,
             ),
+            (
+                &json!({IDLE: "5", TARGET: "deployment/a", IDLE_CONNECTIONS: "false"}),
+                &spec,
+                IDLE_CONNECTIONS,
+            ),
+            (
+                &json!({
+                    IDLE: "5",
+                    TARGET: "deployment/a",
+                    EMPTY_CONNECTIONS: "answer",
+                    FORWARDING_MODE: "dsr",
+                }),
+                &spec,
+                EMPTY_CONNECTIONS,
+            ),
+            (&json!({IGNORED_PORTS: "80"}), &spec, IDLE),
             (&valid, &json!({}), IDLE),
             (
                 &valid,
@@ -458,17 +510,23 @@ mod tests {
             since,
             replicas: 3,
             wake_requested: Some(since),
+            is_readiness_unknown: true,
         };
         State::set(&mut web, Some(&state));
-        assert_eq!(State::of(&web), Some(state));
+        assert_eq!(State::of(&web).as_ref(), Some(&state));
+
         web.status.as_mut().unwrap().conditions = Sleep::conditions(&web);
+        let at_node = State {
+            wake_requested: None,
+            ..state
+        };
+        assert_eq!(State::of(&web), Some(at_node));
         assert_eq!(
             Sleep::of(&web),
             Some(Sleep {
-                idle_s: 5,
                 wake_timeout_s: 60,
                 phase: Phase::Asleep,
-                since_s: 7
+                answers_empty_connections: false,
             })
         );
     }

@@ -27,6 +27,8 @@ pub(crate) struct Candidates {
     /// Sorted.
     ports: Box<[slice::Port]>,
     endpoints: Box<[Endpoint]>,
+    /// The addresses of the endpoints that are no backends.
+    unready: Box<[IpAddr]>,
     /// The number of endpoints with an IPv6 address.
     v6_len: usize,
     /// The addresses of the endpoints on this node.
@@ -59,12 +61,17 @@ impl Candidates {
     pub(crate) fn new(key: SliceKey, slice: &Slice, node: &NodeIdentity) -> Self {
         let own_id = NodeId::of(&node.name);
         let mut endpoints = Vec::with_capacity(slice.endpoints().len());
+        let mut unready = Vec::new();
         let mut local = BTreeSet::new();
         let mut zones = Vec::new();
         let mut weights = BTreeMap::new();
 
         for endpoint in slice.endpoints() {
-            let (Some(state), Some(address)) = (endpoint.conditions.state(), endpoint.ip()) else {
+            let Some(address) = endpoint.ip() else {
+                continue;
+            };
+            let Some(state) = endpoint.conditions.state() else {
+                unready.push(address);
                 continue;
             };
             // Names of nodes repeat between clusters, so those of another cluster mean nothing.
@@ -98,6 +105,7 @@ impl Candidates {
             ports,
             v6_len: endpoints.iter().filter(|it| it.address.is_ipv6()).count(),
             endpoints: endpoints.into(),
+            unready: unready.into(),
             local,
             zones: zones.into(),
             weights,
@@ -114,6 +122,16 @@ impl Candidates {
     /// The addresses of all endpoints.
     pub(crate) fn addresses(&self) -> impl ExactSizeIterator<Item = IpAddr> + '_ {
         self.endpoints.iter().map(|endpoint| endpoint.address)
+    }
+
+    /// The addresses of the endpoints that are no backends.
+    pub(crate) fn unready(&self) -> impl Iterator<Item = IpAddr> + '_ {
+        self.unready.iter().copied()
+    }
+
+    /// The numbers of all target ports.
+    pub(crate) fn port_numbers(&self) -> impl Iterator<Item = u16> + '_ {
+        self.ports.iter().map(|port| port.number)
     }
 
     /// Compares the hints with the node's zone. Returns whether there are any.

@@ -55,6 +55,7 @@ mod tiers;
 mod tombstone;
 mod traffic;
 mod translation;
+mod wake;
 mod workload;
 
 pub use adjust::Adjustments;
@@ -70,7 +71,7 @@ pub use id_sequence::IdSequence;
 pub use identity::{ANY_POD, ANYONE, NODE};
 pub use maglev::{maglev_size, maglev_table, round_robin_size};
 pub use mode::UnknownMode;
-pub use model::{Change, Model, Outcome};
+pub use model::{Change, Model, Outcome, ServicePods};
 pub use name::{ObjectName, PortName};
 pub use node::{NodeSpec, Nodes, SNAT_ADDRESSES};
 pub use observed::{Connection, Observed, Owner, dns_server_pod};
@@ -101,10 +102,14 @@ pub use tiers::{BackendTier, Tiers};
 pub use tombstone::{is_tombstone, tombstone_name};
 pub use traffic::NodeIdentity;
 pub use translation::ServiceTranslation;
+pub use wake::{CalledPort, future_backend};
 pub use workload::workload;
 
 /// The label with a Node's zone.
 pub const ZONE: &str = "topology.kubernetes.io/zone";
+
+/// The condition of a Node that says whether Skep is its service proxy, in place of kube-proxy.
+pub const PROXY_CONDITION: &str = "SkepNetwork";
 
 /// The condition of a pod that a Service selects. It is false until all nodes have had the pod as a
 /// ready endpoint once. Controllers count the pod as available only then.

@@ -21,6 +21,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use self::edit::Summary;
 pub use self::outcome::{Change, Outcome};
 use self::size::{NAMESPACE_SERVICE_ENTRIES_MAX, NODE_SERVICE_ENTRIES_MAX};
+pub use self::slices::ServicePods;
 use self::tiers::Tiering;
 use crate::candidates::Candidates;
 use crate::claims::Claims;

@@ -125,9 +125,6 @@ shares! {
         /// Deletions of terminated pods.
         POD_COLLECTION by Namespace in "control/controllers/src/podgc.rs": Queue {}
 
-        /// Questions to nodes about idle Services.
-        IDLE_CHECKS by Namespace in "control/controllers/src/scaletozero/poll.rs": Queue {}
-
         /// Scheduling attempts for pods of one priority.
         SCHEDULING by Namespace in "control/scheduler/src/queue/ready.rs": Queue {}
 
@@ -282,6 +279,13 @@ shares! {
         WAITING_PACKETS by Namespace in "node/network/src/sleep/queue.rs": Budget {
             total: 12_288,
             divisor: 2,
+        }
+
+        /// Services that scale to zero in a node's report to the controller. Further ones stay
+        /// awake.
+        ACTIVITY_REPORT by Namespace in "node/network/src/sleep/activity.rs": Custom {
+            test: "a_namespace_with_many_services_leaves_room_in_the_report",
+            maps: &[],
         }
 
         /// Events about invalid objects that wait to be written.

@@ -1,5 +1,6 @@
 //! A node's datapath. Each module here adds the methods of one subject to [`Datapath`].
 
+pub(crate) mod activity;
 pub(crate) mod address;
 pub(crate) mod announce;
 mod attach_points;

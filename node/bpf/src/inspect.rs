@@ -1,6 +1,5 @@
 //! Reads a node's tables and programs by their pins, with or without a daemon.
 
-pub(crate) mod activity;
 pub(crate) mod affinity;
 pub(crate) mod balance;
 pub(crate) mod buffers;

@@ -15,6 +15,7 @@ pub(crate) mod ipvs;
 pub(crate) mod mapped;
 pub(crate) mod netfilter;
 pub(crate) mod netlink;
+pub(crate) mod packet_socket;
 pub(crate) mod pin;
 pub(crate) mod probe;
 pub(crate) mod raw_map;

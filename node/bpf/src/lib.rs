@@ -38,20 +38,20 @@ mod maintenance;
 mod maps;
 mod paths;
 
+pub use datapath::activity::{ActivityMeter, Counted, LastUse, OpenConnection};
 pub use datapath::announce::{Gateway, Memberships};
 pub use datapath::balance::{Drift, Suspects};
 pub use datapath::debug::DebugLines;
 pub use datapath::endpoint::EndpointSpec;
 pub use datapath::orphan::CheckedOrphans;
 pub use datapath::report::WaitEvent;
-pub use datapath::takeover::Phase;
+pub use datapath::takeover::{Phase, find_namespaces};
 pub use datapath::wait::remove_wait_device;
 pub use datapath::watch::FlowEvents;
 pub use datapath::xdp::XdpState;
 pub use datapath::{Applied, Datapath};
 pub use error::Error;
 pub use explain::{ExplainContext, Explainer, Explanation, Outcome, Question, Step, Verdict};
-pub use inspect::activity::{Deliveries, InUse, LastUsed};
 pub use inspect::affinity::AffinityRow;
 pub use inspect::balance::{Location, Open, OpenConnections};
 pub use inspect::capture::{CapturedPacket, PacketCapture};
@@ -87,7 +87,7 @@ pub use maintenance::reconnect::reconnect_udp_sockets;
 pub use maintenance::traffic::{MeteredConnection, TrafficMeter, TrafficReading};
 pub use paths::ServicePath;
 pub use skep_abi::{
-    BackendKey, Be16, FlowEvent, FlowVerdict, FlowWatch, Metric, OVERLAY_VNI, SNAP_LEN_MAX,
-    SNAT_ADDRS_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX,
+    BackendKey, Be16, FlowEvent, FlowVerdict, FlowWatch, IGNORED_SOURCES_MAX, Metric, OVERLAY_VNI,
+    SNAP_LEN_MAX, SNAT_ADDRS_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX,
 };
 pub use skep_tables::Room;

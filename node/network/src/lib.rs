@@ -16,7 +16,8 @@
 //!
 //! Tasks: the table in `loops.rs` lists all loops. Besides, there are the socket's server, a
 //! listener for each health check node port, a task for each BGP session and a thread for each BFD
-//! session. The loops for Services, policy and connections to sleeping Services each have a thread.
+//! session. The loops for Services, policy, connections to sleeping Services and the use of their
+//! pods each have a thread.
 //! Another one runs while maps grow for a large Service. A service proxy that takes turns with
 //! kube-proxy also has a child process, its stand-in.
 //!
@@ -67,7 +68,6 @@ mod services;
 mod settings;
 mod sizes;
 mod sleep;
-mod sleepers;
 mod snat;
 mod socket;
 mod stale;
@@ -87,7 +87,7 @@ pub use mode::Mode;
 pub use node::NodeNetwork;
 pub use node_ports::NODE_PORT_ADDRESSES_FILE;
 pub use options::{Options, OptionsError, validate_node_name};
-pub use own_node::{PROXY_CONDITION, SERVING_LABEL, SWITCH_LABEL};
+pub use own_node::{SERVING_LABEL, SWITCH_LABEL};
 pub use proxy::run_service_proxy;
 pub use proxy_health::report_ready;
 pub use settings::{
@@ -96,6 +96,7 @@ pub use settings::{
 };
 pub use skep_bpf::remove_wait_device;
 pub use skep_dns::{is_server as is_dns_server, server_main as dns_server_main};
+pub use skep_netmodel::PROXY_CONDITION;
 pub use socket::socket_path;
 pub use watches::Watches;
 pub use xdp::{XdpIntervals, XdpLoop};

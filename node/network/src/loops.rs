@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use futures::FutureExt as _;
 use k8s_openapi::api::core::v1::Node;
 use skep_bpf::Datapath;
 use skep_bpf::Phase;
@@ -44,6 +45,8 @@ const ALL: &[Mode] = &[Mode::Node, Network, Chained, ServiceProxy, Observe];
 const CNI: &[Mode] = &[Mode::Node, Network];
 /// The modes in which Skep runs beside another CNI plugin.
 const PROXY: &[Mode] = &[Chained, ServiceProxy, Observe];
+/// The modes in which Skep translates Services.
+const SERVING: &[Mode] = &[Mode::Node, Network, Chained, ServiceProxy];
 /// The modes in which pods are endpoints.
 const POLICY: &[Mode] = &[Mode::Node, Network, Chained];
 
@@ -58,7 +61,9 @@ const LOOPS: &[Loop] = &[
     Loop::new("bgp", CNI, start_bgp),
     Loop::new("stale-sockets", ALL, start_stale_sockets),
     Loop::new("outliers", ALL, start_outliers),
-    Loop::new("sleep", CNI, start_sleep),
+    Loop::new("sleep", SERVING, start_sleep),
+    Loop::new("activity", SERVING, start_activity),
+    Loop::new("activity-report", SERVING, start_activity_report),
     Loop::new("interfaces", ALL, start_interfaces),
     Loop::new("xdp", ALL, start_xdp),
     Loop::new("firewall", PROXY, start_firewall),
@@ -332,17 +337,40 @@ fn start_outliers(wiring: &mut Wiring<'_>) -> Result<()> {
 
 fn start_sleep(wiring: &mut Wiring<'_>) -> Result<()> {
     let tables = wiring.node.tables()?;
-    let watches = wiring.watches()?;
-    let server = watches.stream.clone();
-    let replica = watches.replica.clone();
+    let watches = wiring.watches.as_deref();
+    let server = watches.and_then(|it| it.stream.clone());
+    let replica = watches.map(|it| it.replica.clone());
 
     wiring.spawn(move |stop| {
-        on_own_thread(sleep::run(
+        on_own_thread(sleep::waiting::run(
             Arc::clone(&tables),
             server.clone(),
             replica.clone(),
             stop,
         ))
+    });
+    Ok(())
+}
+
+fn start_activity(wiring: &mut Wiring<'_>) -> Result<()> {
+    let tables = wiring.node.tables()?;
+    let pods = wiring.node.pod_namespaces();
+
+    wiring.spawn(move |stop| {
+        let run = sleep::activity::run(Arc::clone(&tables), pods.clone());
+        on_own_thread(stop.run_until_cancelled_owned(run).map(drop))
+    });
+    Ok(())
+}
+
+fn start_activity_report(wiring: &mut Wiring<'_>) -> Result<()> {
+    let tables = wiring.node.tables()?;
+    let client = wiring.client.clone();
+    let name = wiring.options.name.clone();
+
+    wiring.spawn(move |stop| {
+        let run = sleep::report::run(Arc::clone(&tables), client.clone(), name.clone());
+        stop.run_until_cancelled_owned(run)
     });
     Ok(())
 }
@@ -384,9 +412,11 @@ fn start_takeover(wiring: &mut Wiring<'_>) -> Result<()> {
     wiring.takeover = Some(Arc::clone(&takeover));
     let client = wiring.client.clone();
     let name = wiring.options.name.clone();
+    let has_sleepers = wiring.node.tables()?.sleepers.is_used.subscribe();
 
     wiring.spawn(move |stop| {
-        stop.run_until_cancelled_owned(Arc::clone(&takeover).run(client.clone(), name.clone()))
+        let run = Arc::clone(&takeover).run(client.clone(), name.clone(), has_sleepers.clone());
+        stop.run_until_cancelled_owned(run)
     });
     Ok(())
 }
@@ -641,8 +671,11 @@ mod tests {
     fn a_service_proxy_runs_only_the_loops_for_services() {
         let expected = "conntrack floods stale-sockets outliers interfaces xdp firewall takeover \
                         lifecycle stand-in health services traffic";
-        assert_eq!(names(ServiceProxy).join(" "), expected);
         assert_eq!(names(Observe).join(" "), expected);
+
+        let mut added = names(ServiceProxy);
+        added.retain(|name| !names(Observe).contains(name));
+        assert_eq!(added.join(" "), "sleep activity activity-report");
     }
 
     #[test]

@@ -335,8 +335,10 @@ impl NodeNetwork {
                     .context("remove pods' interfaces"),
             );
             report(routing::remove_routes(&network).await);
-            report(skep_bpf::remove_wait_device().map_err(Into::into));
             report(dns::remove_addresses(self.options.dns_addresses()).await);
+        }
+        if self.tables.is_some() {
+            report(skep_bpf::remove_wait_device().map_err(Into::into));
         }
         if self.chained.take().is_some() {
             let install = self.options.standalone.cni(&self.options.state_dir);

@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::watch_object;
 use kube::{Api, Client};
+use skep_netmodel::PROXY_CONDITION;
 use skep_netmodel::ZONE;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -15,8 +16,6 @@ use crate::proxy_health;
 pub const SWITCH_LABEL: (&str, &str) = ("network.skep.io/service-proxy", "skep");
 /// The label of a node that needs no kube-proxy. The daemon sets it to `true`.
 pub const SERVING_LABEL: &str = "network.skep.io/serving";
-/// The type of the Node's condition. Its reason is a [`ProxyState`](crate::ProxyState).
-pub const PROXY_CONDITION: &str = "SkepNetwork";
 
 /// The state of the Node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

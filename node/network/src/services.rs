@@ -34,6 +34,7 @@ use crate::load_balancers::{Addresses, LoadBalancers};
 use crate::proxy_health::ProxyHealth;
 use crate::quarantine::Quarantine;
 use crate::service_health::HealthPorts;
+use crate::sleep::SleeperTracker;
 
 /// How long Services are written before new events are read.
 const ROUND: Duration = Duration::from_millis(5);
@@ -131,10 +132,12 @@ impl ServiceLoop {
         let mut balancers = LoadBalancers::new(balancers);
         let mut ports = HealthPorts::new(Arc::clone(&health));
         let mut growth = Growth::new(Arc::clone(tables.datapath()));
+        let mut sleepers = SleeperTracker::default();
         let mut due = None;
 
         while let Some(batch) = inputs.next_until(due.take(), &stop).await {
             let arrived = Instant::now();
+            batch.iter().for_each(|input| sleepers.observe(input));
             // An object is quarantined if the model panics while its guard is alive.
             tracker.handle_all(batch, |input| match input {
                 Input::Service(event) => {
@@ -146,6 +149,12 @@ impl ServiceLoop {
                 _ => (None, None),
             });
 
+            // Before the write, after which packets may wait for these Services.
+            if tracker.is_complete() {
+                sleepers.publish(&tables.sleepers, tables.datapath(), |it| {
+                    tracker.pods_of(it)
+                });
+            }
             if !inputs.is_waiting() {
                 match write_round(&mut tracker, &tables, &mut growth, &timing, arrived) {
                     Ok(next_round) => due = next_round,

@@ -1,15 +1,16 @@
 //! Handles sockets and flows whose backend was removed: reconnects UDP sockets (ADR 298), and
 //! resets TCP connections if their Service asks for it.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
-use skep_bpf::{Datapath, RemovedBackend, reconnect_udp_sockets};
+use skep_bpf::{Datapath, Error, RemovedBackend, find_namespaces, reconnect_udp_sockets};
 use skep_cni::Attachment;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -40,6 +41,22 @@ impl PodNamespaces {
                 }
             },
         }
+    }
+
+    /// See [`find_namespaces`]. Blocks.
+    pub(crate) fn by_address(&self) -> Result<HashMap<IpAddr, Vec<PathBuf>>, Error> {
+        let PodNamespaces::Own(pods) = self else {
+            return find_namespaces(&self.list());
+        };
+        let mut found = find_namespaces(&[])?;
+        for pod in pods.borrow().iter() {
+            found.extend(
+                pod.addresses
+                    .iter()
+                    .map(|it| (*it, vec![pod.netns.clone()])),
+            );
+        }
+        Ok(found)
     }
 }
 

@@ -196,6 +196,7 @@ pub fn remove_service_proxy(state_dir: &Path, name: &str) -> Result<()> {
     skep_network::validate_node_name(name)?;
     let _lock = Lock::acquire(state_dir)?;
     skep_bpf::detach_all(&skep_bpf::pin_dir(name)).context("detach the datapath")?;
+    skep_bpf::remove_wait_device()?;
     skep_cri::remove_tree(&state_dir.join("run")).context("remove the socket")?;
     for inherited in [
         skep_network::ALGORITHM_FILE,

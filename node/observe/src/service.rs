@@ -10,9 +10,8 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use skep_bpf::{Datapath, DebugLines, Error, ExplainContext, Inspector, OpenConnections};
 use skep_cni::{Network, WireGuard};
-use skep_netmodel::sleep::Activity;
-use skep_netmodel::{ObjectName, Observed};
-use tokio::sync::{Mutex, Semaphore, mpsc, watch};
+use skep_netmodel::Observed;
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -57,8 +56,6 @@ pub struct InspectService {
     xdp: Option<watch::Receiver<v1::Xdp>>,
     /// One search for connections at a time, because tenants can cause them.
     observing: Arc<Mutex<()>>,
-    /// One report of activity at a time.
-    polling: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for InspectService {
@@ -103,7 +100,6 @@ impl InspectService {
             wireguard: None,
             xdp: None,
             observing: Arc::default(),
-            polling: Arc::new(Semaphore::new(1)),
         }
     }
 
@@ -190,23 +186,12 @@ impl InspectService {
             .await
     }
 
-    /// See [`Verify::activity`].
-    pub(crate) async fn activity(
-        &self,
-        services: Vec<ObjectName>,
-    ) -> Result<Vec<Option<Activity>>, Status> {
-        // The permit stays with the thread, which goes on if the caller gives up.
-        let verifiers = self.verifiers.clone();
-        let turn = Arc::clone(&self.polling).acquire_owned().await;
-        self.read(move |_| {
-            let found = verifiers
-                .iter()
-                .filter_map(Weak::upgrade)
-                .find_map(|one| one.activity(&services));
-            drop(turn);
-            found.unwrap_or_else(|| Ok(vec![None; services.len()]))
-        })
-        .await
+    /// See [`Verify::activity`]. `service` is `namespace/name`.
+    pub(crate) fn activity(&self, service: Option<&String>) -> Vec<v1::Activity> {
+        let verifiers = self.verifiers.iter().filter_map(Weak::upgrade);
+        let all = verifiers.flat_map(|one| one.activity());
+        all.filter(|row| service.is_none_or(|name| row.service == *name))
+            .collect()
     }
 
     /// Counters and sizes, including those that only the daemon knows.
@@ -407,6 +392,7 @@ impl InspectService {
                 json(&rows)
             }
             "service-stats" => json(&self.read_counted(read::service_stats).await?),
+            "activity" => json(&self.activity(query.get("service"))),
             "route" => json(&self.routes().await?),
             "bgp" => json(&Vec::from_iter(
                 self.bgp.iter().flat_map(|bgp| bgp.sessions()),

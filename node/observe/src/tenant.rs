@@ -116,6 +116,11 @@ async fn answer(service: &InspectService, noun: &str, request: Request) -> Resul
         "service" => request.read_counted(service, Request::services).await,
         "backend" => request.read_counted(service, Request::backends).await,
         "service-stats" => request.read_counted(service, Request::stats).await,
+        "activity" => {
+            let all = service.activity(request.query.get("service")).into_iter();
+            let own = all.filter(|row| rows::is_own_activity(&request.scope, row));
+            request.budget.encode_rows(Some(own))
+        }
         "endpoint" => request.read(service, Request::endpoints).await,
         "policy" => request.read(service, Request::policy).await,
         "identity" => request.read(service, Request::identities).await,

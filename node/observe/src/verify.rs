@@ -4,9 +4,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_bpf::{Error, Inspector, OpenConnections};
-use skep_netmodel::ObjectName;
-use skep_netmodel::sleep::Activity;
 use skep_tables::Difference;
+
+use crate::v1;
 
 /// A component that keeps a table up to date.
 pub trait Verify: Send + Sync {
@@ -32,9 +32,9 @@ pub trait Verify: Send + Sync {
         None
     }
 
-    /// How long Services that scale to zero have been idle, if this component knows Services.
-    fn activity(&self, _services: &[ObjectName]) -> Option<Result<Vec<Option<Activity>>, Error>> {
-        None
+    /// The use of the local pods of Services that scale to zero, if this component measures it.
+    fn activity(&self) -> Vec<v1::Activity> {
+        Vec::new()
     }
 
     /// Addresses of a pod of the cluster, if this component knows pods.

@@ -1,14 +1,12 @@
 //! The tables over HTTP, as a part of the kubelet's API.
 
-use axum::body::{Body, Bytes};
+use axum::Router;
+use axum::body::Body;
 use axum::extract::{Path, Query as Parameters, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router};
 use futures::{Stream, StreamExt as _};
-use skep_netmodel::ObjectName;
-use skep_netmodel::sleep::{ACTIVITY_PATH, ACTIVITY_SERVICES_MAX};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
@@ -33,7 +31,6 @@ pub fn routes(service: InspectService) -> Router {
         .route("/skep/net/{noun}", get(answer))
         .route("/skep/net/flows", get(flows))
         .route("/skep/net/dns-flush", post(flush_dns))
-        .route(ACTIVITY_PATH, post(activity))
         .with_state(service)
         .merge::<Router>(tenants)
 }
@@ -52,26 +49,6 @@ async fn flush_dns(
     Parameters(query): Parameters<Query>,
 ) -> Result<String, Rejection> {
     service.flush_dns(&query).await.map_err(rejection)
-}
-
-async fn activity(
-    State(service): State<InspectService>,
-    body: Bytes,
-) -> Result<Response, Rejection> {
-    let names = serde_json::from_slice::<Vec<String>>(&body)
-        .ok()
-        .filter(|names| names.len() <= ACTIVITY_SERVICES_MAX);
-    let parse = |text: &String| {
-        text.split_once('/')
-            .map(|(namespace, name)| ObjectName::new(namespace, name))
-    };
-    let Some(names) = names.and_then(|names| names.iter().map(parse).collect()) else {
-        let text = format!(
-            "the body must be a JSON list of at most {ACTIVITY_SERVICES_MAX} NAMESPACE/NAME"
-        );
-        return Err((StatusCode::BAD_REQUEST, text));
-    };
-    Ok(Json(service.activity(names).await.map_err(rejection)?).into_response())
 }
 
 async fn flows(

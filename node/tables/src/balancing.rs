@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use skep_abi::{Backend, BackendFlags, MaglevRow, Svc, SvcFlags};
-use skep_netmodel::sleep::Phase;
+use skep_netmodel::sleep::{Phase, Sleep};
 use skep_netmodel::{
     Algorithm, BackendState, BackendTier, Ejection, Options, maglev_table, round_robin_size,
     weighted_round_robin,
@@ -70,7 +70,11 @@ pub(crate) fn algorithm_flag(algorithm: Algorithm) -> SvcFlags {
         .map_or(SvcFlags::empty(), |(_, flag)| *flag)
 }
 
-pub(crate) fn phase_flags(phase: Phase) -> SvcFlags {
+pub(crate) fn sleep_flags(sleep: Sleep) -> SvcFlags {
+    phase_flags(sleep.phase) | SvcFlags::ANSWERS_EMPTY.when(sleep.answers_empty_connections)
+}
+
+fn phase_flags(phase: Phase) -> SvcFlags {
     match phase {
         Phase::Awake => SvcFlags::SLEEPS,
         Phase::Draining => SvcFlags::SLEEPS | SvcFlags::DRAINING,

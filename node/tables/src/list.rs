@@ -13,6 +13,7 @@ type Prose = (&'static str, fn(&[u8]) -> Option<MapEntry>);
 /// Maps whose keys and values have a [`Show`] of their own. This is optional: any other map shows
 /// the names and values of its fields.
 const IN_PROSE: &[Prose] = &[
+    prose::<skep_abi::ACTIVITY>(),
     prose::<skep_abi::AFFINITY>(),
     prose::<skep_abi::ANNOUNCED>(),
     prose::<skep_abi::BACKENDS>(),

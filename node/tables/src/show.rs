@@ -4,12 +4,12 @@ use std::net::{Ipv6Addr, SocketAddr};
 
 use serde::Serialize;
 use skep_abi::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend, BackendKey, Be16,
-    BlockPrefix, Config, CtBucket, CtRow, CtSlot, Egress, Endpoint, FragmentKey, FragmentPorts,
-    Interface, Ip, MaglevRow, Map, NAME_LAST_ID, Name, NameKey, Origin, Peer, Plain as _, PodNetns,
-    PolicyEpoch, PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote, Resolved, ResolvedKey,
-    RouteKey, RoutePrefix, SCOPE_INTERNAL, Svc, SvcFlags, SvcKey, TrafficBytes, TrafficKey, Tuple,
-    UdpOriginKey, Versioned,
+    Activity, Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend,
+    BackendKey, Be16, BlockPrefix, Config, CtBucket, CtRow, CtSlot, Egress, Endpoint, FragmentKey,
+    FragmentPorts, Interface, Ip, MaglevRow, Map, NAME_LAST_ID, Name, NameKey, Origin, Peer,
+    Plain as _, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote,
+    Resolved, ResolvedKey, RouteKey, RoutePrefix, SCOPE_INTERNAL, Svc, SvcFlags, SvcKey,
+    TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned,
 };
 use skep_netmodel::{Algorithm, BackendState, WEIGHT_DEFAULT};
 
@@ -138,6 +138,9 @@ impl Show for Svc {
         }
         if let Some(phase) = decode_phase(self) {
             text += &format!(", scales to zero: {}", phase.name());
+        }
+        if self.flags.contains(SvcFlags::ANSWERS_EMPTY) {
+            text += ", answers empty connections";
         }
 
         if self.flags.contains(SvcFlags::DSR) {
@@ -485,6 +488,27 @@ impl Show for AffinityKey {
 impl Show for Affinity {
     fn show(&self) -> String {
         format!("{} in row {}", end(&self.addr, self.port), self.row)
+    }
+}
+
+impl Show for Activity {
+    fn show(&self) -> String {
+        let ignored = &self.ignored;
+        let ports = ignored.ports.iter().take(ignored.ports_len as usize);
+        let ports = ports.map(|[first, last]| format!("ports {first}-{last}"));
+        let sources = ignored.sources.iter().take(ignored.sources_len as usize);
+        let sources = sources
+            .map(|[network, mask]| prefix_text(*network, u128::from_ne_bytes(mask.0).count_ones()));
+        let ignored = Vec::from_iter(ports.chain(sources)).join(", ");
+
+        if self.last_ns == 0 {
+            return format!("no data; ignores {ignored}");
+        }
+        let port = format!("{}/{}", self.port, protocol(self.proto));
+        format!(
+            "last data at {port} with {}; ignores {ignored}",
+            self.client
+        )
     }
 }
 

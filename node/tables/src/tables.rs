@@ -18,7 +18,7 @@ use skep_netmodel::{Change, FrontendAddress, IdSequence, Protocol, Scope, Servic
 
 pub use self::room::Room;
 use crate::addresses::{Addresses, wildcard};
-use crate::balancing::{TableKind, algorithm_flag, backend_flags, phase_flags, table_of};
+use crate::balancing::{TableKind, algorithm_flag, backend_flags, sleep_flags, table_of};
 use crate::service_ids::ServiceIds;
 use crate::service_map::{AnyEntries, SERVICE_MAPS, restore_service_maps};
 use crate::{Full, Plan, Range, Ranges};
@@ -544,10 +544,7 @@ pub fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, SvcFlags)> + '_
         | SvcFlags::RESET.when(spec.options.reset)
         | SvcFlags::SERVICE_AFFINITY.when(spec.options.has_service_affinity)
         | SvcFlags::MOVES_FLOWS.when(spec.options.moves_flows)
-        | spec
-            .options
-            .sleep
-            .map_or(SvcFlags::empty(), |sleep| phase_flags(sleep.phase))
+        | spec.options.sleep.map_or(SvcFlags::empty(), sleep_flags)
         | algorithm_flag(spec.options.algorithm);
     let external = SvcFlags::EXTERNAL | SvcFlags::DSR.when(spec.options.dsr);
 

@@ -93,6 +93,8 @@ annotations:
       - {port-ranges: <portranges>}
       - {idle-seconds: <number>, scale-target: deployment/<name>, wake-timeout-seconds: <number>}
       - {idle-seconds: <number>, scale-target: deployment/<name>, scale-paused: "true"}
+      - {idle-seconds: <number>, scale-target: deployment/<name>, idle-connections: ignore, empty-connections: answer}
+      - {idle-seconds: <number>, scale-target: deployment/<name>, ignored-ports: <number>-<number>, ignored-sources: 192.0.2.0/<number>}
       # Nodes also get unknown annotations with this prefix.
       - {x: <any>}
       - {load-balancer-ips: <addresses>, load-balancer-sharing-key: <name>}

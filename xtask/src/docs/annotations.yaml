@@ -22,7 +22,13 @@
 - title: Scale to zero
   text: "See [Scale to zero](../guides/networking/scale-to-zero.md)."
   names:
+    service.skep.io/activity: ["Lease", "A node's report about the use of its pods. Skep writes it."]
+    service.skep.io/before-sleep: ["The scale target", "The replicas and a hash of the pod template from before the sleep. Skep writes it."]
+    service.skep.io/empty-connections: ["Service", "Whether TCP connections from outside `wake` the Service at once (the default), or nodes `answer` them until they have data."]
+    service.skep.io/idle-connections: ["Service", "Whether to `count` an open connection without data as use (the default), or to `ignore` it."]
     service.skep.io/idle-seconds: ["Service", "How long the Service must be idle before its workload is scaled to zero, from 1 second to 30 days."]
+    service.skep.io/ignored-ports: ["Service", "Ports of the pods whose traffic is no use of the Service, such as `9090,9100-9110`."]
+    service.skep.io/ignored-sources: ["Service", "Addresses or CIDRs of clients whose traffic is no use of the Service, separated by commas."]
     service.skep.io/scale-paused: ["Service", "`true` stops the workload from being scaled to zero or woken."]
     service.skep.io/scale-target: ["Service", "The workload: `deployment/NAME`, `statefulset/NAME` or `RESOURCE.GROUP/NAME`."]
     service.skep.io/wake-timeout-seconds: ["Service", "How long a connection waits for a ready pod, from 1 to 120. The default is 60."]

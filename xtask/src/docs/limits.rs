@@ -111,11 +111,13 @@ fn value(name: &str, expression: &str) -> Result<String> {
         (1000, " s"),
         (1, " ms"),
     ];
-    let (number, units) = match expression.strip_prefix("Duration::from_") {
+    let unsigned = expression.trim_start_matches("Signed");
+    let (number, units) = match unsigned.strip_prefix("Duration::from_") {
         Some(call) => match call.split_at(call.find('(').unwrap_or(0)) {
+            ("mins", minutes) => (evaluate(minutes)? * MINUTE, TIMES),
             ("secs", seconds) => (evaluate(seconds)? * 1000, TIMES),
             ("millis", millis) => (evaluate(millis)?, TIMES),
-            _ => bail!("use Duration::from_secs or from_millis"),
+            _ => bail!("use Duration::from_mins, from_secs or from_millis"),
         },
         None => (
             evaluate(expression)?,

@@ -27,6 +27,7 @@ const ALLOWED: &[&str] = &[
     // These get slices from a cache or a watch, and pass them on to one of the first two.
     "control/apiserver/src/admission/addresses.rs",
     "control/apiserver/src/extension/endpoint.rs",
+    "control/controllers/src/scaletozero/member.rs",
     "control/controllers/src/scaletozero/run.rs",
     "control/netserver/src/history.rs",
     "control/netserver/src/record.rs",

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, Pod, SecretReference};
 use k8s_openapi::api::rbac::v1::PolicyRule;
 use parking_lot::RwLock;
 use skep_netmodel::election::{ADDRESS_PREFIX, HEARTBEAT_PREFIX};
+use skep_netmodel::sleep::report::LEASE_PREFIX as ACTIVITY_PREFIX;
 use skep_rbac::Action;
 use skep_registry::claim_ref;
 
@@ -264,9 +265,11 @@ fn check(holds: bool, why: &str) -> Result<(), String> {
     if holds { Ok(()) } else { Err(why.to_owned()) }
 }
 
-/// Whether a node may write a Lease in `kube-node-lease`: its own two, and those of addresses.
+/// Whether a node may write a Lease in `kube-node-lease`: its own three, and those of addresses.
 pub(crate) fn is_own_lease(node: &str, name: &str) -> bool {
-    name.strip_prefix(HEARTBEAT_PREFIX).unwrap_or(name) == node || name.starts_with(ADDRESS_PREFIX)
+    let prefixed = [HEARTBEAT_PREFIX, ACTIVITY_PREFIX].map(|prefix| name.strip_prefix(prefix));
+    prefixed.into_iter().flatten().next().unwrap_or(name) == node
+        || name.starts_with(ADDRESS_PREFIX)
 }
 
 fn own_lease(
@@ -605,6 +608,8 @@ mod tests {
         for (name, may) in [
             ("heartbeat.skep.io.a", true),
             ("heartbeat.skep.io.b", false),
+            ("activity.skep.io.a", true),
+            ("activity.skep.io.b", false),
             ("address.skep.io.192.0.2.1", true),
         ] {
             assert_eq!(

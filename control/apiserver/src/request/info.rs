@@ -60,8 +60,8 @@ impl RequestInfo {
         }
     }
 
-    /// The subresource to authorize. A node's volumes and activity have their own, so that the
-    /// permission does not cover the whole kubelet API, as `nodes/proxy` does.
+    /// The subresource to authorize. A node's volumes have their own, so that the permission does
+    /// not cover the whole kubelet API, as `nodes/proxy` does.
     pub(crate) fn permission(&self) -> &str {
         let subresource = self.subresource.as_deref().unwrap_or_default();
         // A name with a port may lead to another server of the node.
@@ -69,7 +69,6 @@ impl RequestInfo {
             self.resource == "nodes" && self.name.as_ref().is_some_and(|name| !name.contains(':'));
         match subresource {
             "proxy" if is_agent && self.tail.starts_with("/volumes/") => "volumes",
-            "proxy" if is_agent && self.tail == skep_balancing::sleep::ACTIVITY_PATH => "activity",
             _ => subresource,
         }
     }
@@ -272,14 +271,6 @@ mod tests {
             other => panic!("not a resource: {other:?}"),
         };
         assert_eq!(permission("/api/v1/nodes/a/proxy/volumes/d/v"), "volumes");
-        assert_eq!(
-            permission("/api/v1/nodes/a/proxy/skep/net/activity"),
-            "activity"
-        );
-        assert_eq!(
-            permission("/api/v1/nodes/a/proxy/skep/net/activity/../../../run"),
-            "proxy"
-        );
         for path in [
             "nodes/a/proxy/exec/volumes/x",
             "nodes/a:80/proxy/volumes/d/v",

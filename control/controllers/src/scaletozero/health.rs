@@ -2,33 +2,68 @@
 
 use std::fmt;
 
+use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::autoscaling::v1::Scale;
 
 /// Why a workload must keep its pods.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
     /// A wake would start only the new release, which may not work.
     Rollout,
     /// A pod would lose its progress.
     Unready,
+    /// The use of its pods is not what nodes measure, or other pods would take its connections.
+    Selection,
+    /// The Service with this name has one of its Services as a backup, and cannot wake it.
+    Backup(String),
+    /// kube-proxy refuses connections to it on this node. From this time on, that is no longer the
+    /// passing state of a node that starts.
+    Unserved(String, Timestamp),
 }
 
 /// The part of a workload's status that describes its rollout.
 pub(super) struct Progress {
     /// Whether the status is about the current spec.
-    is_observed: bool,
+    pub(super) is_observed: bool,
     pods: i32,
     updated: i32,
     ready: i32,
 }
 
+impl Obstacle {
+    /// The reason of its Event.
+    pub(super) const fn reason(&self) -> &'static str {
+        match self {
+            Self::Rollout | Self::Unready => "WorkloadNotReady",
+            Self::Selection => "ScaleTargetMismatch",
+            Self::Backup(_) => "ServiceIsBackup",
+            Self::Unserved(..) => "NodeNotServed",
+        }
+    }
+
+    /// From when on it wakes a workload that already sleeps.
+    pub(super) const fn ends_sleep(&self) -> Option<Timestamp> {
+        match self {
+            Self::Rollout | Self::Unready | Self::Selection => None,
+            Self::Backup(_) => Some(Timestamp::UNIX_EPOCH),
+            Self::Unserved(_, time) => Some(*time),
+        }
+    }
+}
+
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Rollout => "its rollout has not finished",
-            Self::Unready => "not all of its pods are ready",
-        })
+        match self {
+            Self::Rollout => write!(f, "its rollout has not finished"),
+            Self::Unready => write!(f, "not all of its pods are ready"),
+            Self::Selection => write!(
+                f,
+                "the Services that name it must together select all its pods, and no others"
+            ),
+            Self::Backup(name) => write!(f, "it is the backup of Service {name}"),
+            Self::Unserved(node, _) => write!(f, "Skep is not the service proxy of node {node}"),
+        }
     }
 }
 

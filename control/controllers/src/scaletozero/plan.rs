@@ -1,24 +1,27 @@
 //! The next step for a workload and the Services that name it.
 //!
-//! A workload is scaled to zero only after all nodes have said that they keep new connections
-//! waiting, and have no open one. They go on doing so until its pods have left the EndpointSlices.
+//! A workload is scaled to zero only after nodes have begun to keep its new connections waiting,
+//! and the nodes of its pods have found those idle afterwards. Connections go on waiting until the
+//! pods have left the EndpointSlices.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Service;
-use skep_balancing::sleep::{Phase, Settings, State};
+use skep_balancing::sleep::report::Failure;
+use skep_balancing::sleep::{Phase, State};
 
 use super::health::Obstacle;
+use super::member::Member;
+use super::workload::{BeforeSleep, Release};
 
 /// The Services that name one workload as their scale target. With more, it is not scaled to zero,
 /// and they get an Event.
 #[doc(alias = "limit")]
 pub(super) const WORKLOAD_SERVICES_MAX: usize = 64;
-/// The seconds in which all nodes must confirm a drain.
-const DRAIN_TIMEOUT_S: i64 = 30;
+/// The seconds in which the nodes of a workload's pods must report them, and confirm a drain.
+const REPORT_TIMEOUT_S: i64 = 15;
 /// The seconds that a wake waits for the old pods to begin to stop. A StatefulSet stops one at a
-/// time, and a Service may select other pods too.
+/// time.
 const STOP_TIMEOUT_S: i64 = 10;
 /// A workload may be created this many seconds after its Service without a warning.
 const MISSING_GRACE_S: i64 = 10;
@@ -28,23 +31,14 @@ pub(super) struct Observed {
     /// Not empty.
     pub(super) members: Vec<Member>,
     pub(super) replicas: Result<i32, Unreadable>,
-    /// What the workload's status says against a sleep.
+    pub(super) release: Release,
+    /// What speaks against a sleep, apart from the members' pods.
     pub(super) obstacle: Option<Obstacle>,
-    /// What the nodes have said about exactly these members and states.
-    pub(super) answer: Option<Answer>,
+    /// What the nodes of the members' pods say.
+    pub(super) answer: Answer,
+    /// Whether Skep is being uninstalled.
+    pub(super) is_suspended: bool,
     pub(super) now: Timestamp,
-}
-
-pub(super) struct Member {
-    pub(super) service: Arc<Service>,
-    pub(super) state: State,
-    /// `None` if the annotations are gone.
-    pub(super) settings: Option<Settings>,
-    /// Whether an endpoint is ready, and whether one is or may become so.
-    pub(super) has_ready: bool,
-    pub(super) has_pods: bool,
-    /// When the last of its pods became ready. `None` if one is not ready.
-    pub(super) ready_since: Option<Timestamp>,
 }
 
 pub(super) struct Unreadable {
@@ -52,16 +46,16 @@ pub(super) struct Unreadable {
     pub(super) message: String,
 }
 
-/// Of several answers, the greatest counts.
+/// Of several answers, the greatest counts. Each but the last names a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Answer {
     Idle,
-    /// A node does not have the Service's phase yet.
-    Behind,
-    /// The node with this name did not respond.
+    /// The node has not confirmed the drain yet.
+    Behind(String),
+    /// The node's report lacks a Service.
     Silent(String),
-    /// Not idle for at least this many more seconds.
-    Busy(u32),
+    Unmeasured(String, Failure),
+    Busy,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -70,9 +64,12 @@ pub(super) struct Plan {
     pub(super) replicas: Option<i32>,
     /// For each member.
     pub(super) states: Vec<Option<State>>,
+    /// Whether the release from before the sleep gets pods beside the new one.
+    pub(super) falls_back: bool,
+    /// What the workload's annotation says afterwards.
+    pub(super) before: Option<BeforeSleep>,
     /// A member's index, a reason and a message.
     pub(super) warnings: Vec<(usize, &'static str, String)>,
-    pub(super) asks_nodes: bool,
     pub(super) again_in_s: Option<i64>,
 }
 
@@ -81,11 +78,17 @@ impl Observed {
         self.now.as_second() - since.as_second()
     }
 
-    fn obstacle(&self) -> Option<Obstacle> {
-        let mut members = self.members.iter();
+    fn obstacle(&self, replicas: i32) -> Option<Obstacle> {
+        let members = || self.members.iter();
         let is_ready =
-            members.clone().all(|it| it.ready_since.is_some()) && members.any(|it| it.has_ready);
-        self.obstacle.or((!is_ready).then_some(Obstacle::Unready))
+            members().all(|it| it.ready_since.is_some()) && members().any(|it| it.has_ready);
+        let pods = BTreeSet::from_iter(members().flat_map(|it| &it.pods));
+        let is_selected =
+            usize::try_from(replicas) == Ok(pods.len()) && !members().any(|it| it.has_other_pods);
+        self.obstacle
+            .clone()
+            .or((!is_selected).then_some(Obstacle::Selection))
+            .or((!is_ready).then_some(Obstacle::Unready))
     }
 
     fn all_in(&self, phase: Phase) -> bool {
@@ -94,15 +97,27 @@ impl Observed {
             .all(|member| member.is_settled_in(phase))
     }
 
+    fn is_paused(&self) -> bool {
+        self.members.iter().any(Member::is_paused)
+    }
+
+    /// The replicas from before the sleep. A Service that was created meanwhile does not know them.
+    fn former_replicas(&self) -> i32 {
+        let recorded = self.release.before.as_ref().map_or(0, |it| it.replicas);
+        let of_members = self.members.iter().map(|it| it.state.replicas).max();
+        of_members
+            .filter(|replicas| *replicas > 0)
+            .unwrap_or(recorded)
+    }
+
     fn enter(&self, member: &Member, phase: Phase, replicas: i32) -> Option<State> {
-        let target = member
-            .settings
-            .as_ref()
-            .map(|_| member.state.target.clone())?;
+        member.settings.as_ref()?;
+        let is_readiness_known = self.release.is_probed && !member.publishes_unready();
         Some(State {
             phase,
             replicas,
-            ..State::new(target, self.now)
+            is_readiness_unknown: phase != Phase::Awake && !is_readiness_known,
+            ..State::new(member.state.target.clone(), self.now)
         })
     }
 
@@ -120,35 +135,6 @@ impl Observed {
     }
 }
 
-impl Member {
-    /// Whether it is in a phase, and nobody has asked for another.
-    pub(super) fn is_settled_in(&self, phase: Phase) -> bool {
-        self.state.phase == phase && self.state.wake_requested.is_none() && self.settings.is_some()
-    }
-
-    fn is_paused(&self) -> bool {
-        self.settings.as_ref().is_some_and(|it| it.is_paused)
-    }
-
-    /// No client could use the workload before it was ready.
-    fn usable_since(&self) -> Timestamp {
-        let since = self.state.since;
-        self.ready_since.map_or(since, |ready| ready.max(since))
-    }
-
-    fn idle_s(&self) -> i64 {
-        self.settings
-            .as_ref()
-            .map_or(0, |settings| settings.idle_s.into())
-    }
-
-    fn wake_timeout_s(&self) -> i64 {
-        self.settings
-            .as_ref()
-            .map_or(0, |settings| settings.wake_timeout_s.into())
-    }
-}
-
 pub(super) fn plan(observed: &Observed) -> Plan {
     let same = Plan {
         states: observed
@@ -158,17 +144,71 @@ pub(super) fn plan(observed: &Observed) -> Plan {
             .collect(),
         ..Plan::default()
     };
-    match &observed.replicas {
+    let plan = match &observed.replicas {
+        replicas if observed.is_suspended => plan_suspended(observed, replicas.as_ref().ok()),
         Err(error) => plan_unreadable(observed, error, same),
-        Ok(replicas) if observed.members.iter().any(Member::is_paused) => {
-            plan_paused(observed, *replicas)
-        }
+        Ok(replicas) if observed.is_paused() => plan_paused(observed, *replicas),
         Ok(..=0) => plan_at_zero(observed, same),
         Ok(replicas) if observed.all_in(Phase::Awake) => plan_awake(observed, *replicas, same),
         Ok(replicas) if observed.all_in(Phase::Draining) => {
             plan_draining(observed, *replicas, same)
         }
         Ok(_) => plan_waking(observed, same),
+    };
+    match observed.replicas {
+        Ok(replicas) if plan.states.iter().any(Option::is_some) => {
+            plan_release(observed, replicas, plan)
+        }
+        _ => plan,
+    }
+}
+
+/// Remembers the release with which the workload went to sleep, until it is not needed as a
+/// fallback for a later one.
+fn plan_release(observed: &Observed, replicas: i32, plan: Plan) -> Plan {
+    let release = &observed.release;
+    let members = || observed.members.iter();
+    if plan.replicas.unwrap_or(replicas) <= 0 {
+        let current = || BeforeSleep {
+            replicas: observed.former_replicas(),
+            template: release.template.clone(),
+        };
+        let earlier = release.before.clone().filter(|_| replicas <= 0);
+        return Plan {
+            before: earlier.or_else(|| Some(current())),
+            ..plan
+        };
+    }
+    if replicas > 0 && (!release.is_new() || members().any(|it| it.has_ready)) {
+        return plan;
+    }
+
+    // The new release runs alone until a client waits, or until it has missed the wake timeout.
+    let is_needed = members().any(|it| it.state.wake_requested.is_some())
+        || plan
+            .warnings
+            .iter()
+            .any(|(_, reason, _)| *reason == "WakeTimedOut")
+        || members().all(|it| it.state.phase == Phase::Awake);
+    // The Deployment's controller would undo this if it still knew the workload at zero.
+    let falls_back = replicas > 0 && is_needed && release.is_observed && !observed.is_paused();
+    Plan {
+        falls_back,
+        before: release.before.clone().filter(|_| !falls_back),
+        ..plan
+    }
+}
+
+/// Wakes the workload, since nothing will be able to afterwards, and removes all state.
+fn plan_suspended(observed: &Observed, replicas: Option<&i32>) -> Plan {
+    let is_asleep = replicas.is_some_and(|replicas| *replicas <= 0) && !observed.is_paused();
+    let is_unknown = observed.replicas.as_ref().is_err_and(|it| !it.is_missing);
+    let kept = |member: &Member| is_unknown.then(|| member.state.clone());
+    Plan {
+        replicas: is_asleep.then(|| observed.former_replicas().max(1)),
+        states: observed.members.iter().map(kept).collect(),
+        again_in_s: is_unknown.then_some(1),
+        ..Plan::default()
     }
 }
 
@@ -199,100 +239,95 @@ fn plan_paused(observed: &Observed, replicas: i32) -> Plan {
 }
 
 fn plan_awake(observed: &Observed, replicas: i32, same: Plan) -> Plan {
+    let members = || observed.members.iter();
+    let left_s = members().map(|it| it.idle_s() - observed.age_s(it.usable_since()));
+    let left_s = left_s.max().unwrap_or(0);
+    let retry_s = members().map(|it| it.idle_s().clamp(5, RETRY_MAX_S)).max();
+    let again_in = |seconds| Plan {
+        states: same.states.clone(),
+        again_in_s: seconds,
+        ..Plan::default()
+    };
+    let refuse = |reason, why: &dyn std::fmt::Display| Plan {
+        warnings: observed.warn_all(reason, &format!("Not scaling the workload to zero: {why}")),
+        ..again_in(retry_s)
+    };
+
     if observed.members.len() > WORKLOAD_SERVICES_MAX {
-        let message = format!(
-            "Not scaling to zero: more than {WORKLOAD_SERVICES_MAX} Services have this scale target"
-        );
-        return Plan {
-            warnings: observed.warn_all("LimitExceeded", &message),
-            ..same
-        };
+        let why = format!("more than {WORKLOAD_SERVICES_MAX} Services have this scale target");
+        return refuse("LimitExceeded", &why);
     }
-    let left_s = observed
-        .members
-        .iter()
-        .map(|it| it.idle_s() - observed.age_s(it.usable_since()))
-        .max();
-    let retry_s = observed
-        .members
-        .iter()
-        .map(|it| it.idle_s().clamp(5, RETRY_MAX_S))
-        .max();
-    match &observed.answer {
-        _ if left_s > Some(0) => Plan {
-            again_in_s: left_s,
-            ..same
-        },
-        None => Plan {
-            asks_nodes: true,
-            ..same
-        },
-        Some(Answer::Idle) => match observed.obstacle() {
-            None => Plan {
-                states: observed.enter_all(Phase::Draining, replicas),
-                ..same
-            },
-            Some(obstacle) => {
-                let message = format!("Not scaling the workload to zero: {obstacle}");
-                Plan {
-                    warnings: observed.warn_all("WorkloadNotReady", &message),
-                    again_in_s: retry_s,
-                    ..same
-                }
-            }
-        },
-        Some(Answer::Busy(seconds)) => Plan {
-            again_in_s: Some((*seconds).into()),
-            ..same
-        },
-        Some(Answer::Behind) => Plan {
-            again_in_s: retry_s,
-            ..same
-        },
-        Some(Answer::Silent(node)) => {
-            let message =
-                format!("Not scaling to zero: node {node} did not report its connections");
-            Plan {
-                warnings: observed.warn_all("NodeSilent", &message),
-                again_in_s: retry_s,
-                ..same
-            }
+    match (&observed.answer, observed.obstacle(replicas)) {
+        _ if left_s > 0 => again_in(Some(left_s)),
+        // The node reports when that changes.
+        (Answer::Busy, _) => again_in(None),
+        (_, Some(obstacle)) => refuse(obstacle.reason(), &obstacle),
+        (Answer::Unmeasured(node, failure), _) => {
+            refuse("NotMeasured", &format_args!("on node {node}, {failure}"))
         }
+        (Answer::Silent(node) | Answer::Behind(node), _) => match left_s + REPORT_TIMEOUT_S {
+            ..=0 => refuse(
+                "NodeSilent",
+                &format_args!("node {node} does not report its pods"),
+            ),
+            patience_s => again_in(Some(patience_s)),
+        },
+        (Answer::Idle, None) if !observed.release.is_observed => again_in(Some(1)),
+        (Answer::Idle, None) => Plan {
+            states: observed.enter_all(Phase::Draining, replicas),
+            ..Plan::default()
+        },
     }
 }
 
 fn plan_draining(observed: &Observed, replicas: i32, same: Plan) -> Plan {
-    let is_current = |it: &Member| {
-        it.state.replicas == replicas && observed.age_s(it.state.since) < DRAIN_TIMEOUT_S
-    };
+    let members = || observed.members.iter();
+    let age_s = members().map(|it| observed.age_s(it.state.since)).max();
+    let left_s = REPORT_TIMEOUT_S - age_s.unwrap_or(0);
     let goes_on = observed.members.len() <= WORKLOAD_SERVICES_MAX
-        && observed.members.iter().all(is_current)
-        && observed.obstacle().is_none();
-    match observed.answer {
-        None | Some(Answer::Behind) if goes_on => Plan {
-            asks_nodes: true,
-            ..same
-        },
-        Some(Answer::Idle) if goes_on => Plan {
-            replicas: Some(0),
-            again_in_s: Some(0),
-            ..same
-        },
-        _ => Plan {
-            states: observed.enter_all(Phase::Awake, 0),
-            ..same
-        },
+        && members().all(|it| it.state.replicas == replicas)
+        && observed.obstacle(replicas).is_none();
+
+    let mut warnings = Vec::new();
+    match &observed.answer {
+        Answer::Idle if goes_on && left_s > 0 => {
+            return Plan {
+                // A change that was not read may be a new release.
+                replicas: observed.release.is_observed.then_some(0),
+                again_in_s: Some(0),
+                ..same
+            };
+        }
+        Answer::Behind(_) if goes_on && left_s > 0 => {
+            return Plan {
+                again_in_s: Some(left_s),
+                ..same
+            };
+        }
+        Answer::Behind(node) if goes_on => {
+            let message = format!("Not scaling the workload to zero: node {node} does not answer");
+            warnings = observed.warn_all("NodeSilent", &message);
+        }
+        _ => {}
+    }
+    Plan {
+        states: observed.enter_all(Phase::Awake, 0),
+        warnings,
+        ..same
     }
 }
 
 fn plan_at_zero(observed: &Observed, mut plan: Plan) -> Plan {
     let members = &observed.members;
-    let replicas = members
-        .iter()
-        .map(|it| it.state.replicas)
-        .max()
-        .unwrap_or(0);
+    let replicas = observed.former_replicas();
     let is_released = replicas > 0 && members.iter().any(|it| it.settings.is_none());
+    // Connections would go to these pods, and never wake the workload.
+    let has_other_pods = members
+        .iter()
+        .any(|it| it.has_pods && it.state.phase == Phase::Asleep);
+    let obstacle_in_s = observed.obstacle.as_ref().and_then(Obstacle::ends_sleep);
+    let obstacle_in_s = obstacle_in_s.map(|time| -observed.age_s(time));
+
     let patience_s = |it: &Member| {
         let waited_s = observed.age_s(it.state.wake_requested?).max(0);
         Some(STOP_TIMEOUT_S.min(it.wake_timeout_s() / 2) - waited_s)
@@ -301,7 +336,12 @@ fn plan_at_zero(observed: &Observed, mut plan: Plan) -> Plan {
     let is_stopping = members
         .iter()
         .any(|it| it.has_pods && it.state.phase == Phase::Draining);
-    if is_released || patience_s.is_some_and(|left_s| !is_stopping || left_s <= 0) {
+    let is_called = patience_s.is_some_and(|left_s| !is_stopping || left_s <= 0);
+    let must_run = observed.release.is_new()
+        || has_other_pods
+        || obstacle_in_s.is_some_and(|left_s| left_s <= 0);
+
+    if is_released || is_called || (must_run && !is_stopping) {
         return Plan {
             replicas: Some(replicas.max(1)),
             states: observed.enter_all(Phase::Waking, replicas),
@@ -314,8 +354,9 @@ fn plan_at_zero(observed: &Observed, mut plan: Plan) -> Plan {
             *state = observed.enter(member, Phase::Asleep, replicas);
         }
     }
+    let obstacle_in_s = obstacle_in_s.filter(|left_s| *left_s > 0);
     Plan {
-        again_in_s: patience_s,
+        again_in_s: patience_s.into_iter().chain(obstacle_in_s).min(),
         ..plan
     }
 }
@@ -358,6 +399,7 @@ fn plan_unreadable(observed: &Observed, error: &Unreadable, mut plan: Plan) -> P
             since,
             replicas,
             wake_requested,
+            ..
         } = &member.state;
         // Nothing may keep connections from pods that run.
         let is_blocked = *phase == Phase::Draining && member.has_ready;

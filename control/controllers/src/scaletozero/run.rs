@@ -3,82 +3,98 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
-use k8s_openapi::api::autoscaling::v1::Scale;
-use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service};
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodTemplateSpec, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt as _;
-use kube::core::ApiResource;
-use skep_balancing::sleep::{Phase, Settings, Sleep, State, Target};
+use skep_balancing::BACKUP;
+use skep_balancing::sleep::{Phase, State, Target};
 use skep_informer::{Index, Recorder, reference};
-use skep_netmodel::slice::{SERVICE_NAME, Slice};
-use skep_reconcile::{Options, Reconciler, Requeue};
+use skep_netmodel::slice::SERVICE_NAME;
+use skep_reconcile::{Options, Reconciler, Requeue, WorkQueue};
 use skep_telemetry::{Component, Counter, Family, Labels, Sample, labels, write_metric};
 
-use super::health::Progress;
-use super::plan::{self, Answer, Member, Observed, Plan, Unreadable};
-use super::poll::{Poller, Question};
+use super::addon::{Addon, ScaleToZeroAddon};
+use super::health::Obstacle;
+use super::member::Member;
+use super::plan::{self, Observed, Plan, Unreadable};
+use super::reports::Reports;
+use super::workload::{BeforeSleep, Release, Workload, Workloads, template_hash};
 use crate::context::{Context, normal, now, report, warning};
+use crate::endpointslice;
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, namespace};
-use crate::scale::{Resources, ScaleError};
-use crate::{endpointslice, pod};
+use crate::objects::{ObjectKey, Objects, Writable, name, namespace};
 
 /// Connections wait meanwhile.
-const BACKOFF_MAX: Duration = Duration::from_secs(10);
+pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(10);
+const DEPLOYMENTS: &str = "deployments.apps";
+const STATEFUL_SETS: &str = "statefulsets.apps";
 
-pub(crate) async fn run(context: Context) {
+/// `addon` is for a cluster without Skep's API server.
+pub(crate) async fn run(context: Context, addon: Option<ScaleToZeroAddon>) {
+    let queue = context.queue::<Controller>("scale-to-zero");
     let services = Objects::<Service>::namespaced(&context.informers);
     let slices = Objects::<EndpointSlice>::namespaced(&context.informers);
-    let nodes = Objects::<Node>::cluster(&context.informers);
-    let poller = Arc::new(Poller::default());
+    let leases = Objects::<Lease>::namespaced(&context.informers);
+    let addon = addon.map(|options| Addon::new(&context, options, &queue));
+
+    let triggers = Triggers {
+        services: services.clone(),
+        queue: queue.clone(),
+    };
+    let reported = triggers.clone();
+    let waker = addon.clone();
+    let reports = Reports::follow(
+        &leases,
+        move |service| reported.add(&service, "Lease"),
+        move |service, wake| waker.iter().for_each(|it| it.request(&service, wake)),
+    );
+
     let help = "Events of Services that scale to zero, by reason";
+    let registry = Component::ControllerManager.registry();
     let controller = Controller {
         by_workload: services.informer().index("scale-target", |it| {
-            workload(it).iter().map(ToString::to_string).collect()
+            workload_key(it).iter().map(ToString::to_string).collect()
+        }),
+        by_backup: services.informer().index("backup", |it| {
+            backup_key(it).iter().map(ToString::to_string).collect()
         }),
         slices: endpointslice::by_service(&slices),
         services: services.clone(),
         deployments: Objects::namespaced(&context.informers),
         stateful_sets: Objects::namespaced(&context.informers),
         pods: Objects::namespaced(&context.informers),
-        resources: Resources::new(context.client.clone()),
-        poller: Arc::clone(&poller),
+        workloads: Workloads::new(context.client.clone()),
+        reports,
+        addon: addon.clone(),
         recorder: context.recorder("scale-to-zero-controller"),
-        events: Component::ControllerManager
-            .registry()
-            .counters("skep_scale_to_zero_events", help),
+        events: registry.counters("skep_scale_to_zero_events", help),
     };
-    let queue = context.queue::<Controller>("scale-to-zero");
+    triggers.follow(&slices);
+    triggers.follow_workloads(
+        &controller.deployments,
+        DEPLOYMENTS,
+        &controller.by_workload,
+    );
+    triggers.follow_workloads(
+        &controller.stateful_sets,
+        STATEFUL_SETS,
+        &controller.by_workload,
+    );
+
     let _exported = export_metrics(&services);
-    let keys = queue.clone();
-    services.informer().on_change(move |change| {
-        change
-            .each()
-            .filter_map(|service| workload(service))
-            .for_each(|key| keys.add(key, "Service"));
-    });
-    let keys = queue.clone();
-    slices.informer().on_change(move |change| {
-        if let Some(slice) = change.latest()
-            && let Some(name) = slice.labels().get(SERVICE_NAME)
-            && let Some(key) = services
-                .informer()
-                .get(namespace(slice.as_ref()), name)
-                .and_then(|it| workload(&it))
-        {
-            keys.add(key, "EndpointSlice");
-        }
-    });
     let options = Options {
         backoff_max: BACKOFF_MAX,
         ..context.reconcile.clone()
     };
-    tokio::select! {
-        () = context.run_with(controller, queue.clone(), options) => {}
-        () = poller.run(&context.client, &nodes, &queue) => {}
-    }
+    let admission = async {
+        if let Some(addon) = addon {
+            addon.run(&context).await;
+        }
+    };
+    tokio::join!(context.run_with(controller, queue, options), admission);
 }
 
 struct Controller {
@@ -87,16 +103,25 @@ struct Controller {
     stateful_sets: Objects<StatefulSet>,
     pods: Objects<Pod>,
     by_workload: Index<Service>,
+    by_backup: Index<Service>,
     slices: Index<EndpointSlice>,
-    resources: Resources,
-    poller: Arc<Poller>,
+    workloads: Workloads,
+    reports: Reports,
+    addon: Option<Addon>,
     recorder: Recorder,
     events: Family<Labels, Counter>,
 }
 
+/// Queues the workloads that a change concerns.
+#[derive(Clone)]
+struct Triggers {
+    services: Objects<Service>,
+    queue: WorkQueue<ObjectKey>,
+}
+
 impl Reconciler for Controller {
     type Key = ObjectKey;
-    type Observed = (Observed, Option<(ApiResource, Scale)>);
+    type Observed = (Observed, Option<Workload>);
     type Plan = Plan;
     type Applied = ();
     type Error = Error;
@@ -110,7 +135,6 @@ impl Reconciler for Controller {
             .keys()
             .into_iter()
             .filter_map(key)
-            .chain(self.poller.keys())
             .collect()
     }
 
@@ -122,51 +146,46 @@ impl Reconciler for Controller {
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Self::Observed>, Error> {
-        let services = self.by_workload.get(&key.to_string());
-        let mut members: Vec<Member> = services
-            .into_iter()
-            .filter_map(|service| self.member(service))
-            .collect();
-        members.sort_unstable_by(|a, b| a.service.metadata.name.cmp(&b.service.metadata.name));
-        let mut answer = self.poller.take(key, &question(&members));
-        // A workload that sleeps costs no request.
-        let Some(member) = members
-            .iter()
-            .find(|it| it.has_pods || !it.is_settled_in(Phase::Asleep))
-        else {
+        let members = self.members(key);
+        let Some(target) = members.first().map(|it| &it.state.target) else {
             return Ok(None);
         };
-        let scale = self.scale(&key.namespace, &member.state.target).await;
-        let replicas = match &scale {
-            Ok((_, scale)) => Ok(scale
-                .spec
-                .as_ref()
-                .and_then(|spec| spec.replicas)
-                .unwrap_or(0)),
-            Err(error) => Err(Unreadable {
+        let is_suspended = self.addon.as_ref().is_some_and(Addon::is_suspended);
+        let unserved = self.addon.as_ref().and_then(Addon::unserved);
+        let obstacle = self.backup(&members).or(unserved);
+
+        // A workload that sleeps costs no request.
+        let sleeps = |it: &Member| !it.has_pods && it.is_settled_in(Phase::Asleep);
+        if members.iter().all(sleeps)
+            && obstacle.is_none()
+            && !is_suspended
+            && self.is_unchanged(&key.namespace, target)
+        {
+            return Ok(None);
+        }
+
+        let read = self.workloads.read(&key.namespace, target).await;
+        let replicas = read
+            .as_ref()
+            .map(|it| it.replicas)
+            .map_err(|error| Unreadable {
                 is_missing: error.is_not_found(),
                 message: error.to_string(),
-            }),
+            });
+        let workload = read.ok();
+        let health = |it: &Workload| it.progress.as_ref()?.obstacle(it.replicas);
+        let observed = Observed {
+            replicas,
+            release: workload
+                .as_ref()
+                .map_or_else(Release::default, |it| it.release.clone()),
+            obstacle: obstacle.or_else(|| workload.as_ref().and_then(health)),
+            answer: self.reports.answer(&members),
+            members,
+            is_suspended,
+            now: now(),
         };
-
-        let mut obstacle = None;
-        if let (Ok((_, scale)), Ok(replicas)) = (&scale, &replicas) {
-            match self.progress(&key.namespace, &member.state.target, scale) {
-                Some(progress) => obstacle = progress.obstacle(*replicas),
-                // The change that the informer lacks may be a new release.
-                None => answer = answer.map(|answer| answer.max(Answer::Behind)),
-            }
-        }
-        Ok(Some((
-            Observed {
-                members,
-                replicas,
-                obstacle,
-                answer,
-                now: now(),
-            },
-            scale.ok(),
-        )))
+        Ok(Some((observed, workload)))
     }
 
     fn plan((observed, _): &Self::Observed) -> Plan {
@@ -176,49 +195,30 @@ impl Reconciler for Controller {
     async fn apply(
         &self,
         key: &ObjectKey,
-        (observed, scale): &Self::Observed,
+        (observed, workload): &Self::Observed,
         plan: &Plan,
     ) -> Result<(), Error> {
-        if let (Some(replicas), Some((resource, scale))) = (plan.replicas, scale) {
-            let written = self
-                .resources
-                .set_replicas(resource, scale.clone(), replicas)
-                .await;
-            let written =
-                written.map_err(|source| Error::api("update scale of", key.to_string(), source));
-            let reason = if replicas == 0 {
-                "ScaledToZero"
-            } else {
-                "ScaledFromZero"
-            };
-            for Member { service, .. } in &observed.members {
-                let service = service.as_ref();
-                let message = format!("Scaled {} to {replicas}", key.name);
-                match &written {
-                    Ok(()) => normal(
-                        &self.recorder,
-                        reference(service),
-                        self.count(reason),
-                        message,
-                    ),
-                    Err(error) => {
-                        report(&self.recorder, service, self.count("FailedRescale"), error);
-                    }
-                }
-            }
-            written?;
+        if let (Some(replicas), Some(workload)) = (plan.replicas, workload) {
+            self.scale(key, observed, workload, replicas).await?;
+        }
+        if let Some(workload) = workload.as_ref().filter(|_| plan.falls_back) {
+            self.fall_back(key, observed, workload).await?;
+        }
+
+        // The Services come first, since connections may wait for them. But without a state, they
+        // would cause no further attempt.
+        let is_last = plan.states.iter().all(Option::is_none);
+        if is_last {
+            self.record(key, workload.as_ref(), plan).await?;
         }
         for (member, state) in observed.members.iter().zip(&plan.states) {
+            let set = |service: &mut Service| State::set(service, state.as_ref());
             if state.as_ref() != Some(&member.state) {
-                self.services
-                    .update_status(&member.service, |service| {
-                        State::set(service, state.as_ref());
-                    })
-                    .await?;
+                self.services.update_status(&member.service, set).await?;
             }
         }
-        if plan.asks_nodes {
-            self.poller.ask(key, question(&observed.members));
+        if !is_last {
+            self.record(key, workload.as_ref(), plan).await?;
         }
         Ok(())
     }
@@ -247,75 +247,139 @@ impl Reconciler for Controller {
 }
 
 impl Controller {
-    fn member(&self, service: Arc<Service>) -> Option<Member> {
-        let state = State::of(&service)?;
-        let settings = Settings::of(&service).filter(|settings| settings.target == state.target);
-        let slices = self
-            .slices
-            .get(&ObjectKey::of(service.as_ref()).to_string());
-        let (has_ready, has_pods) = presence(&slices);
-        Some(Member {
-            ready_since: self.ready_since(namespace(service.as_ref()), &slices),
-            service,
-            state,
-            settings,
-            has_ready,
-            has_pods,
+    /// Sorted by name.
+    fn members(&self, key: &ObjectKey) -> Vec<Member> {
+        if self
+            .addon
+            .as_ref()
+            .is_some_and(|it| !it.may_scale(&key.namespace))
+        {
+            return Vec::new();
+        }
+        let member = |service: Arc<Service>| {
+            let slices = self
+                .slices
+                .get(&ObjectKey::of(service.as_ref()).to_string());
+            Member::of(service, &slices, &self.pods)
+        };
+        let services = self.by_workload.get(&key.to_string());
+        let mut members = Vec::from_iter(services.into_iter().filter_map(member));
+        members.sort_unstable_by(|a, b| a.service.metadata.name.cmp(&b.service.metadata.name));
+        members
+    }
+
+    fn backup(&self, members: &[Member]) -> Option<Obstacle> {
+        members.iter().find_map(|member| {
+            let key = ObjectKey::of(member.service.as_ref()).to_string();
+            Some(Obstacle::Backup(
+                self.by_backup.get(&key).first()?.name_any(),
+            ))
         })
     }
 
-    /// See [`Member::ready_since`]. It reads the pods, since with `publishNotReadyAddresses` all
-    /// endpoints are ready.
-    fn ready_since(&self, namespace: &str, slices: &[Arc<EndpointSlice>]) -> Option<Timestamp> {
-        let endpoints = slices
-            .iter()
-            .flat_map(|slice| slice.endpoints.iter().flatten());
-        let names = endpoints.filter_map(|endpoint| endpoint.target_ref.as_ref()?.name.as_ref());
-        names
-            .filter_map(|name| self.pods.informer().get(namespace, name))
-            .filter(|pod| pod.metadata.deletion_timestamp.is_none())
-            .try_fold(Timestamp::UNIX_EPOCH, |last, pod| {
-                pod::is_ready(&pod).then(|| last.max(pod::ready_since(&pod).unwrap_or(last)))
-            })
-    }
-
-    /// `None` if the informer has another version of the workload than `scale`.
-    fn progress(&self, namespace: &str, target: &Target, scale: &Scale) -> Option<Progress> {
+    /// Whether a workload is as it went to sleep, as far as the informers know.
+    fn is_unchanged(&self, namespace: &str, target: &Target) -> bool {
         let key = ObjectKey::new(namespace, &target.name);
-        let (version, progress) = match (target.group.as_str(), target.resource.as_str()) {
+        let is_same = |meta: &ObjectMeta, replicas, template: &PodTemplateSpec| {
+            let before = BeforeSleep::of(meta);
+            replicas == Some(0) && before.is_some_and(|it| it.template == template_hash(template))
+        };
+        match (target.group.as_str(), target.resource.as_str()) {
             ("apps", "deployments") => {
-                let deployment = self.deployments.get(&key)?;
-                (
-                    deployment.resource_version(),
-                    Progress::of_deployment(&deployment),
-                )
+                let found = self.deployments.get(&key);
+                found.is_none_or(|it| is_same(&it.metadata, it.spec.replicas, &it.spec.template))
             }
             ("apps", "statefulsets") => {
-                let set = self.stateful_sets.get(&key)?;
-                (set.resource_version(), Progress::of_stateful_set(&set))
+                let found = self.stateful_sets.get(&key);
+                found.is_none_or(|it| is_same(&it.metadata, it.spec.replicas, &it.spec.template))
             }
-            _ => return Some(Progress::of_scale(scale)),
-        };
-        (version == scale.resource_version()).then_some(progress)
+            _ => true,
+        }
     }
 
     async fn scale(
         &self,
-        namespace: &str,
-        target: &Target,
-    ) -> Result<(ApiResource, Scale), ScaleError> {
-        let resource = self
-            .resources
-            .find_plural(&target.group, &target.resource)
-            .await?;
-        let mut scale = self
-            .resources
-            .scale(&resource, namespace, &target.name)
-            .await?;
-        // The write goes to this name, whatever an aggregated API server has responded.
-        (scale.metadata.namespace, scale.metadata.name) =
-            (Some(namespace.to_owned()), Some(target.name.clone()));
-        Ok((resource, scale))
+        key: &ObjectKey,
+        observed: &Observed,
+        workload: &Workload,
+        replicas: i32,
+    ) -> Result<(), Error> {
+        if let Err(source) = self.workloads.scale(workload, replicas).await {
+            let error = Error::api("update scale of", key.to_string(), source);
+            for Member { service, .. } in &observed.members {
+                report(
+                    &self.recorder,
+                    service.as_ref(),
+                    self.count("FailedRescale"),
+                    &error,
+                );
+            }
+            return Err(error);
+        }
+
+        let message = format!("Scaled {} to {replicas}", key.name);
+        match &observed.obstacle {
+            _ if replicas == 0 => self.tell(observed, "ScaledToZero", &message),
+            _ if observed.release.is_new() => {
+                self.tell(
+                    observed,
+                    "ScaledFromZero",
+                    &format!("{message} to start its new release"),
+                );
+            }
+            Some(obstacle) if obstacle.ends_sleep().is_some() => {
+                self.tell(
+                    observed,
+                    "ScaledFromZero",
+                    &format!("{message}: {obstacle}"),
+                );
+            }
+            _ => self.tell(observed, "ScaledFromZero", &message),
+        }
+        Ok(())
+    }
+
+    async fn fall_back(
+        &self,
+        key: &ObjectKey,
+        observed: &Observed,
+        workload: &Workload,
+    ) -> Result<(), Error> {
+        let started = self.workloads.fall_back(workload).await;
+        let started = started.map_err(|source| Error::api("roll back", key.to_string(), source))?;
+        if let Some(set) = started {
+            let message = format!("Started ReplicaSet {set} until the new release is ready");
+            self.tell(observed, "PreviousReleaseStarted", &message);
+        }
+        Ok(())
+    }
+
+    async fn record(
+        &self,
+        key: &ObjectKey,
+        workload: Option<&Workload>,
+        plan: &Plan,
+    ) -> Result<(), Error> {
+        let is_outdated = |it: &&Workload| {
+            plan.replicas.is_some() || it.is_owned || it.release.before != plan.before
+        };
+        let Some(workload) = workload.filter(is_outdated) else {
+            return Ok(());
+        };
+        let recorded = self.workloads.record(workload, plan.before.as_ref()).await;
+        recorded.map_err(|source| Error::api("annotate", key.to_string(), source))
+    }
+
+    fn tell(&self, observed: &Observed, reason: &'static str, message: &str) {
+        for Member { service, .. } in &observed.members {
+            let service = reference(service.as_ref());
+            normal(
+                &self.recorder,
+                service,
+                self.count(reason),
+                message.to_owned(),
+            );
+        }
     }
 
     fn count(&self, reason: &'static str) -> &'static str {
@@ -326,20 +390,67 @@ impl Controller {
     }
 }
 
-fn workload(service: &Service) -> Option<ObjectKey> {
+impl Triggers {
+    /// Queues the workload of a Service.
+    fn add(&self, service: &ObjectKey, cause: &'static str) {
+        if let Some(key) = self.services.get(service).and_then(|it| workload_key(&it)) {
+            self.queue.add(key, cause);
+        }
+    }
+
+    fn follow(&self, slices: &Objects<EndpointSlice>) {
+        let triggers = self.clone();
+        self.services.informer().on_change(move |change| {
+            for service in change.each() {
+                workload_key(service)
+                    .into_iter()
+                    .for_each(|key| triggers.queue.add(key, "Service"));
+                backup_key(service)
+                    .iter()
+                    .for_each(|key| triggers.add(key, "Service"));
+            }
+        });
+
+        let triggers = self.clone();
+        slices.informer().on_change(move |change| {
+            if let Some(slice) = change.latest()
+                && let Some(name) = slice.labels().get(SERVICE_NAME)
+            {
+                triggers.add(
+                    &ObjectKey::new(namespace(slice.as_ref()), name),
+                    "EndpointSlice",
+                );
+            }
+        });
+    }
+
+    fn follow_workloads<K: Writable>(
+        &self,
+        workloads: &Objects<K>,
+        resource: &'static str,
+        by_workload: &Index<Service>,
+    ) {
+        let queue = self.queue.clone();
+        let by_workload = by_workload.clone();
+        workloads.informer().on_change(move |change| {
+            let Some(object) = change.latest().map(Arc::as_ref) else {
+                return;
+            };
+            let key = ObjectKey::new(namespace(object), &format!("{resource}/{}", name(object)));
+            if by_workload.len(&key.to_string()) > 0 {
+                queue.add(key, resource);
+            }
+        });
+    }
+}
+
+fn workload_key(service: &Service) -> Option<ObjectKey> {
     State::of(service).map(|state| ObjectKey::new(namespace(service), &state.target.to_string()))
 }
 
-fn question(members: &[Member]) -> Question {
-    members
-        .iter()
-        .filter_map(|it| {
-            Some((
-                ObjectKey::of(it.service.as_ref()).to_string(),
-                Sleep::of(&it.service)?,
-            ))
-        })
-        .collect()
+fn backup_key(service: &Service) -> Option<ObjectKey> {
+    let name = service.metadata.annotations.as_ref()?.get(BACKUP)?;
+    Some(ObjectKey::new(namespace(service), name))
 }
 
 /// Exports the number of Services in each phase until the result is dropped.
@@ -372,36 +483,4 @@ fn export_metrics(services: &Objects<Service>) -> Arc<Index<Service>> {
             );
         });
     index
-}
-
-/// Whether an endpoint is ready, and whether one is ready or may become so.
-fn presence(slices: &[Arc<EndpointSlice>]) -> (bool, bool) {
-    let slices = Vec::from_iter(slices.iter().map(|slice| Slice::decode(slice)));
-    let mut endpoints = slices.iter().flat_map(Slice::endpoints);
-    let has_ready = endpoints.clone().any(|it| it.conditions.ready);
-    let has_pods = has_ready || endpoints.any(|it| !it.conditions.terminating);
-    (has_ready, has_pods)
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn an_endpoint_without_conditions_is_ready() {
-        for (conditions, expected) in [
-            (json!(null), (true, true)),
-            (json!({"ready": false}), (false, true)),
-            (json!({"ready": false, "terminating": true}), (false, false)),
-        ] {
-            let endpoint = json!({"addresses": ["10.0.0.1"], "conditions": conditions});
-            let slice = json!({"addressType": "IPv4", "endpoints": [endpoint]});
-            assert_eq!(
-                presence(&[skep_codec::from_value(slice).unwrap()]),
-                expected
-            );
-        }
-    }
 }

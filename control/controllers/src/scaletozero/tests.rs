@@ -1,15 +1,17 @@
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use kube::client::Body;
 use skep_balancing::sleep::Phase::{Asleep, Awake, Draining, Waking};
-use skep_balancing::sleep::{Phase, Settings, Sleep, State, Target};
+use skep_balancing::sleep::report::{Activity, Failure, Report};
+use skep_balancing::sleep::{Exclusions, Phase, Settings, State, Target};
 
 use super::health::Obstacle;
-use super::plan::{Answer, Member, Observed, Plan, Unreadable, plan};
-use super::poll::ask_all;
-use crate::objects::ObjectKey;
+use super::member::Member;
+use super::plan::{Answer, Observed, Plan, Unreadable, plan};
+use super::reports::Reports;
+use super::workload::Release;
+
+const PODS: [&str; 3] = ["web-1", "web-2", "web-3"];
 
 /// A workload with 3 replicas, and two Services with idle times of 50 and 100 seconds.
 fn world() -> Observed {
@@ -23,16 +25,29 @@ fn world() -> Observed {
             idle_s,
             wake_timeout_s: 60,
             is_paused: false,
+            ignores_idle_connections: false,
+            answers_empty_connections: false,
+            exclusions: Exclusions::default(),
         }),
         ready_since: Some(now),
         has_ready: true,
         has_pods: true,
+        pods: PODS.map(str::to_owned).into(),
+        nodes: ["a", "b"].map(str::to_owned).into(),
+        has_other_pods: false,
     };
     Observed {
         members: vec![member(50), member(100)],
         replicas: Ok(3),
+        release: Release {
+            template: "first".to_owned(),
+            before: None,
+            is_observed: true,
+            is_probed: true,
+        },
         obstacle: None,
-        answer: None,
+        answer: Answer::Busy,
+        is_suspended: false,
         now,
     }
 }
@@ -54,11 +69,10 @@ fn asleep() -> Observed {
 
 impl Observed {
     fn step(&mut self, after_s: i64, answer: Option<Answer>) -> Plan {
-        (self.now, self.answer) = (
-            Timestamp::from_second(self.now.as_second() + after_s).unwrap(),
-            answer,
-        );
+        self.now = Timestamp::from_second(self.now.as_second() + after_s).unwrap();
+        self.answer = answer.unwrap_or(Answer::Busy);
         let plan = plan(self);
+        self.release.before.clone_from(&plan.before);
         plan.replicas
             .into_iter()
             .for_each(|replicas| self.replicas = Ok(replicas));
@@ -99,28 +113,31 @@ impl Observed {
 }
 
 #[test]
-fn nodes_are_asked_only_when_all_services_can_be_idle() {
+fn a_workload_sleeps_only_when_all_services_are_idle() {
     let mut world = world();
-    let early = world.step(60, None);
-    assert_eq!((early.asks_nodes, early.again_in_s), (false, Some(40)));
-    assert!(world.step(40, None).asks_nodes);
-    assert_eq!(world.step(0, Some(Answer::Busy(7))).again_in_s, Some(7));
-    assert_eq!(
-        world.step(7, Some(Answer::Silent("a".to_owned()))).warnings[0].1,
-        "NodeSilent"
-    );
+    assert_eq!(world.step(60, Some(Answer::Idle)).again_in_s, Some(40));
+    assert_eq!(world.step(40, Some(Answer::Busy)).again_in_s, None);
+
+    let silent = || Some(Answer::Silent("a".to_owned()));
+    assert_eq!(world.step(0, silent()).warnings, []);
+    assert_eq!(world.step(15, silent()).warnings[0].1, "NodeSilent");
+    let unmeasured = Answer::Unmeasured("a".to_owned(), Failure::Kernel);
+    assert_eq!(world.step(0, Some(unmeasured)).warnings[0].1, "NotMeasured");
     world.expect(Awake, 3);
 }
 
 #[test]
-fn a_drain_ends_unless_all_nodes_confirm_it() {
+fn a_drain_ends_unless_the_nodes_of_all_pods_confirm_it() {
+    let behind = || Answer::Behind("a".to_owned());
     for (after_s, answer) in [
-        (0, Answer::Busy(1)),
+        (0, Answer::Busy),
         (0, Answer::Silent("a".to_owned())),
-        (30, Answer::Behind),
+        (15, behind()),
+        (15, Answer::Idle),
     ] {
         let mut world = draining();
-        assert!(world.step(0, Some(Answer::Behind)).asks_nodes);
+        world.step(0, Some(behind()));
+        world.expect(Draining, 3);
         world.step(after_s, Some(answer));
         world.expect(Awake, 3);
     }
@@ -235,87 +252,120 @@ fn removing_the_annotations_restores_the_replicas() {
     );
 }
 
-#[tokio::test]
-async fn only_a_complete_answer_about_this_drain_counts_as_idle() {
-    const IDLE: &str = r#"[{"idleS": 9, "drainingSinceS": 7}]"#;
-    let sleep = Sleep {
-        idle_s: 9,
-        wake_timeout_s: 60,
-        phase: Draining,
-        since_s: 7,
-    };
-    for (code, text, expected) in [
-        (200, IDLE, Answer::Idle),
-        (
-            200,
-            r#"[{"idleS": 9, "drainingSinceS": 6}]"#,
-            Answer::Behind,
-        ),
-        (
-            200,
-            r#"[{"idleS": 4, "drainingSinceS": 7}]"#,
-            Answer::Busy(5),
-        ),
-        (200, "[null]", Answer::Behind),
-        (200, "[]", Answer::Silent("b".to_owned())),
-        (405_u16, IDLE, Answer::Silent("b".to_owned())),
-    ] {
-        let api = tower::service_fn(move |request: http::Request<Body>| async move {
-            let (code, text) = if request.uri().path().contains("/b/") {
-                (code, text)
-            } else {
-                (200, IDLE)
-            };
-            Ok::<_, Infallible>(
-                http::Response::builder()
-                    .status(code)
-                    .body(Body::from(Vec::from(text)))
-                    .unwrap(),
-            )
-        });
-        let nodes = ["a", "b", "c"].map(|name| ObjectKey::new("", name)).into();
-        let answers = ask_all(
-            &kube::Client::new(api, "n"),
-            nodes,
-            &[vec![("n/web".to_owned(), sleep)]],
-        )
-        .await;
-        assert_eq!(answers, [expected]);
+#[test]
+fn a_service_that_is_created_again_wakes_its_workload_with_the_former_replicas() {
+    let mut world = asleep();
+    for member in &mut world.members {
+        member.state = State::new(member.state.target.clone(), world.now);
     }
+    world.step(0, None);
+    world.connect(None);
+    world.expect(Waking, 3);
+    world.set_pods(true);
+    assert_eq!(world.release.before, None);
 }
 
-#[tokio::test]
-async fn datagrams_count_only_if_a_client_sent_one_and_a_backend_may_have_received_one() {
-    const SENT: &str = r#"[{"idleS": 1, "deliveredIdleS": 9}]"#;
-    const RECEIVED: &str = r#"[{"idleS": 9, "deliveredIdleS": 2}]"#;
-    const QUIET: &str = r#"[{"idleS": 9, "deliveredIdleS": 9}]"#;
-    let sleep = Sleep {
-        idle_s: 9,
-        wake_timeout_s: 60,
-        phase: Awake,
-        since_s: 7,
-    };
-    for (client, backend, expected) in [
-        (SENT, RECEIVED, Answer::Busy(7)),
-        (SENT, QUIET, Answer::Idle),
-        (QUIET, RECEIVED, Answer::Idle),
-        (SENT, r#"[{"idleS": 9}]"#, Answer::Busy(8)),
-    ] {
-        let api = tower::service_fn(move |request: http::Request<Body>| async move {
-            let text = if request.uri().path().contains("/b/") {
-                backend
-            } else {
-                client
-            };
-            Ok::<_, Infallible>(http::Response::new(Body::from(Vec::from(text))))
-        });
-        let nodes = ["a", "b"].map(|name| ObjectKey::new("", name)).into();
-        let answers = ask_all(
-            &kube::Client::new(api, "n"),
-            nodes,
-            &[vec![("n/web".to_owned(), sleep)]],
-        )
-        .await;
-        assert_eq!(answers, [expected], "{client} and {backend}");
+fn released_during_sleep() -> Observed {
+    let mut world = asleep();
+    "second".clone_into(&mut world.release.template);
+    assert!(!world.step(0, None).falls_back);
+    world.expect(Waking, 3);
+    world
+}
+
+#[test]
+fn a_release_that_arrives_during_sleep_is_started_once() {
+    let mut world = released_during_sleep();
+    assert!(!world.step(59, None).falls_back);
+    world.set_pods(true);
+    world.step(100, Some(Answer::Idle));
+    world.step(0, Some(Answer::Idle));
+    world.set_pods(false);
+    world.step(0, None);
+    world.expect(Asleep, 0);
+}
+
+#[test]
+fn the_previous_release_starts_when_a_client_waits_or_the_new_one_is_late() {
+    let mut late = released_during_sleep();
+    assert!(late.step(60, None).falls_back);
+    assert!(!late.step(0, None).falls_back);
+
+    let mut called = released_during_sleep();
+    called.release.is_observed = false;
+    called.members[0].state.wake_requested = Some(called.now);
+    assert!(!called.step(0, None).falls_back);
+    called.release.is_observed = true;
+    assert!(called.step(0, None).falls_back);
+}
+
+#[test]
+fn services_that_select_other_pods_or_not_all_keep_the_workload_awake() {
+    let changes: [fn(&mut Member); 3] = [
+        |it| it.has_other_pods = true,
+        |it| it.pods.extend(["canary".to_owned()]),
+        |it| drop(it.pods.pop_last()),
+    ];
+    for change in changes {
+        let mut world = world();
+        world.members.iter_mut().for_each(change);
+        let refused = world.step(100, Some(Answer::Idle));
+        assert_eq!(refused.warnings[0].1, "ScaleTargetMismatch");
+        world.expect(Awake, 3);
     }
+
+    let mut joined = asleep();
+    joined.set_pods(true);
+    joined.expect(Waking, 3);
+}
+
+#[test]
+fn a_workload_that_could_not_be_woken_does_not_stay_asleep() {
+    let mut backup = asleep();
+    backup.obstacle = Some(Obstacle::Backup("main".to_owned()));
+    backup.step(0, None);
+    backup.expect(Waking, 3);
+
+    let mut unserved = asleep();
+    let grace_end = Timestamp::from_second(unserved.now.as_second() + 9).unwrap();
+    unserved.obstacle = Some(Obstacle::Unserved("c".to_owned(), grace_end));
+    assert_eq!(unserved.step(0, None).again_in_s, Some(9));
+    unserved.step(9, None);
+    unserved.expect(Waking, 3);
+
+    let mut uninstalled = asleep();
+    uninstalled.is_suspended = true;
+    let plan = uninstalled.step(0, None);
+    assert_eq!((plan.replicas, plan.before), (Some(3), None));
+    assert!(uninstalled.members.is_empty());
+}
+
+#[test]
+fn nodes_are_told_when_readiness_says_nothing() {
+    assert!(!asleep().members[0].state.is_readiness_unknown);
+    let mut world = world();
+    world.release.is_probed = false;
+    world.step(100, Some(Answer::Idle));
+    assert!(world.members[0].state.is_readiness_unknown);
+}
+
+#[test]
+fn only_the_nodes_of_the_pods_count_and_only_about_this_drain() {
+    let members = draining().members;
+    let reports = Reports::default();
+    let report = |node, activity| {
+        let report = Report {
+            services: [(String::new(), activity)].into(),
+            ..Report::default()
+        };
+        reports.replace(node, Some(report));
+        reports.answer(&members)
+    };
+    let node = || "b".to_owned();
+    assert_eq!(report("a", Activity::Drained(100)), Answer::Silent(node()));
+    assert_eq!(report("b", Activity::Drained(99)), Answer::Behind(node()));
+    assert_eq!(report("b", Activity::Idle), Answer::Behind(node()));
+    assert_eq!(report("b", Activity::Drained(100)), Answer::Idle);
+    assert_eq!(report("c", Activity::Busy), Answer::Idle);
+    assert_eq!(report("b", Activity::Busy), Answer::Busy);
 }

@@ -45,8 +45,6 @@ pub(super) fn roles() -> Vec<ClusterRole> {
     ));
     // Nodes create and delete local volumes for the controller.
     all.push(rule(&["delete", "update"], &[CORE], &["nodes/volumes"]));
-    // Nodes say which Services are idle (ADR 354).
-    all.push(rule(&["create"], &[CORE], &["nodes/activity"]));
     // Gateways and Ingresses (ADR 325), and the finalizers of Services in a cloud (ADR 281).
     let gateway_statuses = [
         "backendtlspolicies/status",

@@ -82,17 +82,9 @@ impl Kind for Services {
             return;
         };
         let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
-        let is_resumed = former.is_some_and(|it| it.is_paused) && !settings.is_paused;
-        let state = match State::of(new).filter(|state| state.target == settings.target) {
-            None => State::new(settings.target, now),
-            // Nodes record no connections during a pause, so the idle time begins again.
-            Some(state) if is_resumed => State {
-                since: now,
-                ..state
-            },
-            Some(_) => return,
-        };
-        State::set(new, Some(&state));
+        if State::of(new).is_none_or(|state| state.target != settings.target) {
+            State::set(new, Some(&State::new(settings.target, now)));
+        }
     }
 
     fn allocate(new: &mut Service, old: Option<&Service>, pools: &dyn Pools) -> Allocated {

@@ -14,7 +14,7 @@ use skep_abi::{
 
 use super::{
     BackendTables, Caller, Client, Decision, FrontendTables, History, Liveness, Query, Tables,
-    Target, Trie, decide, is_same,
+    Target, Trie, Waited, decide, is_same,
 };
 
 pub(super) const VIP: Ip = v4([10, 96, 0, 1]);
@@ -60,8 +60,7 @@ pub(super) struct Node {
     pub(super) now_ns: Cell<u64>,
     pub(super) seed: Cell<u32>,
     pub(super) position: Cell<u32>,
-    /// The calls of [`Tables::note_use`].
-    pub(super) uses: Cell<u32>,
+    pub(super) is_held: Cell<bool>,
     /// Rewrites the tables after that many row reads, like a concurrent writer.
     pub(super) race: Cell<Option<(u32, fn(&Node))>>,
 }
@@ -122,8 +121,8 @@ impl Node {
 }
 
 impl Tables for Node {
-    fn note_use(&self, _: u32) {
-        self.uses.set(self.uses.get() + 1);
+    fn is_held(&self, _: u32) -> bool {
+        self.is_held.get()
     }
 }
 
@@ -229,7 +228,7 @@ pub(super) struct TestFlow {
     pub(super) tuple: Tuple,
     pub(super) query: Query,
     pub(super) opens: bool,
-    pub(super) has_timed_out: bool,
+    pub(super) waited: Waited,
 }
 
 impl TestFlow {
@@ -248,7 +247,7 @@ impl TestFlow {
                 ..Query::default()
             },
             opens: true,
-            has_timed_out: false,
+            waited: Waited::No,
         }
     }
 
@@ -295,8 +294,8 @@ impl Caller for TestFlow {
         self.opens
     }
 
-    fn has_timed_out(&self) -> bool {
-        self.has_timed_out
+    fn waited(&self) -> Waited {
+        self.waited
     }
 
     fn screen(&mut self, found: Decision) -> Decision {

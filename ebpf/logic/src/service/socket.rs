@@ -4,7 +4,7 @@ use skep_abi::{
     Be16, Config, ConfigFlags, Ip, PARKING_PORT, PROTO_TCP, PROTO_UDP, PodNetns, SvcFlags, Tuple,
 };
 
-use super::{Caller, Client, Decision, FrontendTables, Query, Tables, decide};
+use super::{Caller, Client, Decision, FrontendTables, Query, Tables, Waited, decide};
 
 /// A `connect` or a `sendmsg`.
 #[repr(C)]
@@ -226,8 +226,8 @@ impl<T: Tables, S: Socket> Caller for SocketCaller<'_, T, S> {
     }
 
     #[inline(always)]
-    fn has_timed_out(&self) -> bool {
-        false
+    fn waited(&self) -> Waited {
+        Waited::No
     }
 
     #[inline(always)]

@@ -557,18 +557,24 @@ fn a_flow_waits_for_a_sleeping_service_until_its_timeout() {
     assert_eq!(tcp().decision(&node), Decision::Wait);
 
     let mut late = tcp();
-    late.has_timed_out = true;
+    late.waited = Waited::Expired;
     assert_eq!(late.decision(&node), Decision::NoBackend);
 }
 
 #[test]
-fn only_datagrams_count_as_use_before_they_are_answered() {
+fn a_hold_stops_only_the_tcp_flows_that_the_daemon_has_not_released() {
     let node = Node::new(0, 1, 0);
+    node.is_held.set(true);
+    assert_eq!(tcp().decision(&node), Decision::Serve);
+
     node.change(|it| it.flags = SvcFlags::SLEEPS);
-    tcp().backend(&node);
-    assert_eq!(node.uses.get(), 0);
-    udp().backend(&node);
-    assert_eq!(node.uses.get(), 1);
+    assert_eq!(tcp().decision(&node), Decision::Wait);
+    assert_eq!(udp().decision(&node), Decision::Serve);
+    for waited in [Waited::Released, Waited::Expired] {
+        let mut flow = tcp();
+        flow.waited = waited;
+        assert_eq!(flow.decision(&node), Decision::Serve);
+    }
 }
 
 /// A socket, with what the kernel would say about it.

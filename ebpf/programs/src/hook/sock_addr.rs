@@ -13,11 +13,11 @@ use aya_ebpf::helpers::{
 use aya_ebpf::programs::SockAddrContext;
 use skep_abi::{
     Be16, ConfigFlags, FlowEvent, FlowVerdict, Ip, Ip4, Metric, PROTO_TCP, PROTO_UDP, PodNetns,
-    REASON_UNKNOWN_PORT, SockFlags, SvcFlags, Tuple, is_daemon_thread,
+    REASON_UNKNOWN_PORT, SockFlags, SvcFlags, Tuple, is_daemon_thread, is_kubelet_thread,
 };
 use skep_global::global;
 use skep_logic::{
-    Action, Call, Decision, Deferral, FrontendTables, Socket, copy, decide_call, deferral,
+    Action, Call, Client, Decision, Deferral, FrontendTables, Socket, copy, decide_call, deferral,
     joins_session,
 };
 
@@ -28,6 +28,7 @@ use self::origin::{
 use crate::maps::{POD_NETNS, SealedMap as _, UDP_ORIGIN, count, is_on};
 use crate::observe::event::report_and_keep;
 use crate::observe::stats::{FLOW, REFUSED, add_stat};
+use crate::table::activity::find_activity;
 use crate::table::backend::admit_backend;
 use crate::table::claim::drain_if_expired;
 use crate::table::inherited::is_inherited;
@@ -93,6 +94,9 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
             }
             Action::Pass(_) => {
                 forget(ctx, &call.flow);
+                if call.query.client == Client::HostSocket && call.flow.proto == PROTO_TCP {
+                    mark_probe(ctx, call);
+                }
                 SockVerdict::Pass
             }
             Action::Park => {
@@ -305,6 +309,17 @@ pub fn is_daemon() -> bool {
     })
 }
 
+/// Tells `sock_ops`, which knows the source port but not the process, that the kubelet connects to
+/// a pod whose use is measured.
+#[global]
+fn mark_probe(ctx: *mut bpf_sock_addr, call: &mut Call) {
+    let is_kubelet = |name: [u8; 16]| name.first_chunk().is_some_and(|it| is_kubelet_thread(*it));
+    if find_activity(call.flow.dst).is_some() && bpf_get_current_comm().is_ok_and(is_kubelet) {
+        call.query.frontend.service = 0;
+        store_origin(ctx, call, SockFlags::PROBE);
+    }
+}
+
 #[global]
 fn has_inherited_flow(ctx: *mut bpf_sock_addr, flow: &Tuple) -> bool {
     let mut bound = *flow;
@@ -318,7 +333,6 @@ fn has_inherited_flow(ctx: *mut bpf_sock_addr, flow: &Tuple) -> bool {
 fn flags_of(call: &Call) -> SockFlags {
     let flags = call.query.frontend.flags;
     SockFlags::COUNTED.when(flags.contains(SvcFlags::LEAST_CONNECTIONS))
-        | SockFlags::SLEEPS.when(flags.contains(SvcFlags::SLEEPS))
         | SockFlags::SESSION
             .when(flags.contains(SvcFlags::SERVICE_AFFINITY) && joins_session(&call.query))
 }

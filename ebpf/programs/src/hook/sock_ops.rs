@@ -21,8 +21,9 @@ use crate::maps::{SOCK_ORIGIN, is_on};
 use crate::observe::event::report;
 use crate::observe::history::keep_event;
 use crate::observe::stats::{ESTABLISHED, RETRANSMITS, add_stat};
+use crate::table::activity::note_probe;
 use crate::table::address::{is_pod_ip, remote_flags};
-use crate::table::backend::{answered, attempted, count_connection, note_use};
+use crate::table::backend::{answered, attempted, count_connection};
 use crate::table::service::service_at;
 use crate::table::session::count_socket;
 use crate::table::traffic::add_traffic;
@@ -56,6 +57,7 @@ fn sock_ops(mut ctx: SockOpsContext) -> u32 {
 /// call; others get it while a watcher is active.
 #[inline(always)]
 fn begin(ctx: &mut SockOpsContext) {
+    let ops = ctx.ops;
     if let Some(origin) = stored(
         ctx,
         if is_on(ConfigFlags::WATCHED) {
@@ -65,6 +67,16 @@ fn begin(ctx: &mut SockOpsContext) {
         },
     ) {
         if origin.service == 0 {
+            if origin
+                .transport
+                .connect()
+                .flags()
+                .contains(SockFlags::PROBE)
+            {
+                let (client, server) = ends(ops);
+                // SAFETY: the context is valid for the whole program.
+                note_probe(&client, unsafe { (*ops).local_port } as u16, &server);
+            }
             *origin.transport.connect_mut() = TcpConnect::new(now_us(), SockFlags::empty());
         } else {
             attempted(&backend(origin));
@@ -99,9 +111,6 @@ fn establish(ctx: &mut SockOpsContext) {
         let flags = origin.transport.connect().flags();
         follows_state = !flags.is_empty();
         answered(&backend(origin));
-        if flags.contains(SockFlags::SLEEPS) {
-            note_use(service);
-        }
         if flags.contains(SockFlags::SESSION) {
             count_socket(&client(ctx.ops), &origin.backend, 1);
         }
@@ -138,7 +147,6 @@ fn end(ctx: &mut SockOpsContext) {
     if ctx.arg(1) == BPF_TCP_CLOSE {
         settle_socket(ctx);
     }
-    let was_established = ctx.arg(0) != BPF_TCP_SYN_SENT;
     let leaves_established = ctx.arg(0) == BPF_TCP_ESTABLISHED;
     let ops = ctx.ops;
     if let Some(origin) = stored(ctx, 0) {
@@ -149,9 +157,6 @@ fn end(ctx: &mut SockOpsContext) {
         if is_counted(origin) {
             origin.transport.connect_mut().remove(SockFlags::COUNTED);
             count_connection(&backend(origin), -1);
-        }
-        if flags.contains(SockFlags::SLEEPS) && was_established {
-            note_use(origin.service);
         }
     }
     if ctx.arg(0) == BPF_TCP_SYN_SENT && ctx.arg(1) == BPF_TCP_CLOSE {

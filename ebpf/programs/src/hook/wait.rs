@@ -72,9 +72,7 @@ fn send(skb: Skb, cx: &mut Context) -> Step {
 #[classifier]
 fn wait_resend(ctx: TcContext) -> i32 {
     let skb = Skb::of(&ctx);
-    if skb.mark() != 0 {
-        skb.set_wait_expired();
-    }
+    skb.set_waited(skb.mark() != 0);
     // The outer headers were checked when the frame first arrived.
     let is_tunneled = config().is_some_and(|config| config.overlay == skb.ifindex());
     skb.set_mark(if is_tunneled { mark::RELEASE } else { 0 });

@@ -9,7 +9,7 @@ use aya_ebpf::helpers::{
 use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::XdpContext;
 use skep_abi::Be16;
-use skep_logic::{Malformed, Packet, PacketMut};
+use skep_logic::{Malformed, Packet, PacketMut, Waited};
 
 use crate::kernel::packet::AnyPacket;
 use crate::kernel::skb::succeeded;
@@ -166,8 +166,8 @@ impl AnyPacket for Frame {
 
     /// The daemon sends waiting packets to tc.
     #[inline(always)]
-    fn is_wait_expired(self) -> bool {
-        false
+    fn waited(self) -> Waited {
+        Waited::No
     }
 
     #[inline(always)]

@@ -2,7 +2,7 @@
 
 use aya_ebpf::cty::c_void;
 use skep_abi::Be16;
-use skep_logic::{Malformed, PacketMut};
+use skep_logic::{Malformed, PacketMut, Waited};
 
 /// The packet of a running tc or XDP program. Stages that take one work at both hooks.
 pub trait AnyPacket: PacketMut + Copy {
@@ -21,8 +21,8 @@ pub trait AnyPacket: PacketMut + Copy {
     fn ifindex(self) -> u32;
     /// Whether the frame belongs to a VLAN interface above this one. Both interfaces' hooks see it.
     fn is_vlan_tagged(self) -> bool;
-    /// Whether the packet has already waited for its Service, which did not wake in time.
-    fn is_wait_expired(self) -> bool;
+    /// Whether the packet has already waited for its Service.
+    fn waited(self) -> Waited;
     /// Whether the packet has the mark of the daemon's RSTs.
     fn is_marked_as_reset(self) -> bool;
     /// The kernel's unique number for the sending socket, if that is bound to `src_port`; otherwise

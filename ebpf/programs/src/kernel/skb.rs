@@ -12,7 +12,7 @@ use aya_ebpf::helpers::{
 };
 use aya_ebpf::programs::TcContext;
 use skep_abi::{Be16, PROTO_TCP};
-use skep_logic::{ETH_LEN, IpHeader, Malformed, Packet, PacketMut};
+use skep_logic::{ETH_LEN, IpHeader, Malformed, Packet, PacketMut, Waited};
 
 use crate::kernel::packet::AnyPacket;
 use crate::step::{Step, Stop};
@@ -43,6 +43,8 @@ const PACKET_HOST: u32 = 0;
 const FOR_HOST: u32 = 0x736b;
 /// The `tc_index` of a packet whose Service did not wake in time.
 const WAKE_TIMED_OUT: u32 = 0x736c;
+/// The `tc_index` of a packet that has waited for its turn.
+const WAIT_RELEASED: u32 = 0x736d;
 /// The bits of `tc_index` that have the number of a [`Sample`].
 pub const SAMPLE_NUMBER: u32 = 0x3fff;
 
@@ -139,10 +141,14 @@ impl Skb {
         self.tc_index() == FOR_HOST
     }
 
-    /// Records that the packet must not wait for its Service again.
+    /// Records that the packet has waited for its Service, and whether it must not do so again.
     #[inline(always)]
-    pub fn set_wait_expired(self) {
-        self.set_tc_index(WAKE_TIMED_OUT);
+    pub fn set_waited(self, is_last: bool) {
+        self.set_tc_index(if is_last {
+            WAKE_TIMED_OUT
+        } else {
+            WAIT_RELEASED
+        });
     }
 
     /// Makes the packet a sample, unless the number is too large.
@@ -363,8 +369,12 @@ impl AnyPacket for Skb {
     }
 
     #[inline(always)]
-    fn is_wait_expired(self) -> bool {
-        self.tc_index() == WAKE_TIMED_OUT
+    fn waited(self) -> Waited {
+        match self.tc_index() {
+            WAKE_TIMED_OUT => Waited::Expired,
+            WAIT_RELEASED => Waited::Released,
+            _ => Waited::No,
+        }
     }
 
     #[inline(always)]

@@ -22,7 +22,6 @@ use crate::pipeline::classify;
 use crate::pipeline::track::{self, Evict, Opener};
 use crate::step::{Step, Stop};
 use crate::table::address::{clear_endpoint, is_secondary};
-use crate::table::backend::note_use;
 use crate::table::conntrack::may_be_tracked;
 
 use self::rewrite::rewrite_common;
@@ -109,7 +108,7 @@ fn reverse(skb: Skb, cx: &mut Context) -> Step {
 
     // The client is a socket of the host that had to wait.
     let source = &cx.conn.entry.to.src;
-    if cx.conn.has(CtEntryFlags::SLEEPS) && *source == source.wait_address() {
+    if cx.conn.has(CtEntryFlags::DIVERTED) && *source == source.wait_address() {
         return Err(Stop::FOR_WAIT_DEVICE);
     }
     Ok(())
@@ -128,9 +127,6 @@ fn note_reverse(packet: impl AnyPacket, cx: &mut Context) {
         Metric::MasqueradeReverse
     };
     cx.count(packet, metric);
-    if cx.conn.has(CtEntryFlags::SLEEPS) {
-        note_use(cx.conn.entry.service);
-    }
 }
 
 #[global]

@@ -1,12 +1,12 @@
 //! Counts the connections of backends, and reports those that accept none.
 
 use aya_ebpf::bindings::BPF_NOEXIST;
-use skep_abi::{BackendKey, LruMap, last_used_row};
+use skep_abi::{BackendKey, LruMap};
 use skep_global::global;
 use skep_logic::{Query, attempt_slot, copy, note_answer, note_attempt};
 
 use crate::kernel::{atomic_add, coarse_ns, now, random};
-use crate::maps::{ATTEMPTS, CONNECTIONS, LAST_USED, ROUND_ROBIN, SUSPECTS, seed};
+use crate::maps::{ATTEMPTS, CONNECTIONS, ROUND_ROBIN, SUSPECTS, seed};
 use crate::table::lru::{Owned, new_claim, rank, take_slot};
 
 /// How long a new entry of `CONNECTIONS` is needed without a connection, in seconds.
@@ -58,20 +58,6 @@ pub fn answered(backend: &BackendKey) {
     if let Some(row) = ATTEMPTS.get_ptr_mut(row) {
         // SAFETY: as above.
         note_answer(unsafe { &mut *row }, tag);
-    }
-}
-
-/// Records that a service that scales to zero is in use.
-#[global]
-pub fn note_use(service: u32) {
-    let (Some(last), now) = (LAST_USED.get_ptr_mut(last_used_row(service)), coarse_ns()) else {
-        return;
-    };
-    // SAFETY: the pointer is valid for the row, which is one aligned word.
-    unsafe {
-        if *last < now {
-            *last = now;
-        }
     }
 }
 

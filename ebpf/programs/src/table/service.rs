@@ -5,7 +5,7 @@ use aya_ebpf::cty::c_void;
 use aya_ebpf::helpers::bpf_loop;
 use skep_abi::{
     Affinity, AffinityKey, Backend, BackendKey, Be16, Config, Ip, MaglevRow, RemoteFlags,
-    SCOPE_EXTERNAL, Svc, SvcKey, Tuple,
+    SCOPE_EXTERNAL, Svc, SvcKey, Tuple, hold_row,
 };
 use skep_global::global;
 use skep_logic::{
@@ -14,13 +14,14 @@ use skep_logic::{
     recall_affinity, select, store_affinity,
 };
 
-use crate::kernel::{now_ns, random};
+use crate::kernel::{coarse_ns, now_ns, random};
 use crate::maps::{
-    AFFINITY, BACKENDS, CONNECTIONS, LOCAL_SERVERS, MAGLEV, SVC, SealedMap as _, TrieMap, config,
+    AFFINITY, BACKENDS, CONNECTIONS, HOLDS, LOCAL_SERVERS, MAGLEV, SVC, SealedMap as _, TrieMap,
+    config,
 };
 use crate::table::address::{is_host_local, is_node, remote_flags};
 use crate::table::affinity::admit_client;
-use crate::table::backend::{next_round_robin, note_use};
+use crate::table::backend::next_round_robin;
 use crate::table::session::read_session;
 
 /// The node's Service tables.
@@ -28,8 +29,8 @@ pub struct Services;
 
 impl Tables for Services {
     #[inline(always)]
-    fn note_use(&self, service: u32) {
-        note_use(service);
+    fn is_held(&self, service: u32) -> bool {
+        is_held(service)
     }
 
     #[inline(always)]
@@ -292,4 +293,10 @@ unsafe extern "C" fn visit(offset: u64, search: *mut RowSearch) -> i64 {
 #[global]
 pub fn has_local_server(flow: &Tuple) -> bool {
     LOCAL_SERVERS.get_ptr(&SvcKey::destination(flow)).is_some()
+}
+
+#[global]
+fn is_held(service: u32) -> bool {
+    let until_ns = HOLDS.get(hold_row(service));
+    until_ns.is_some_and(|until_ns| *until_ns != 0 && coarse_ns() < *until_ns)
 }

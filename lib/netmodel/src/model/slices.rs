@@ -8,7 +8,30 @@ use crate::ObjectName;
 use crate::candidates::{Candidates, SliceKey};
 use crate::slice::{Origin, Slice};
 
+/// What the slices of a Service say about its pods.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServicePods {
+    /// The addresses of all, whether they are starting, ready or terminating.
+    pub addresses: BTreeSet<IpAddr>,
+    /// The addresses of the backends on this node.
+    pub local: BTreeSet<IpAddr>,
+    /// Their target ports, of any protocol.
+    pub ports: BTreeSet<u16>,
+}
+
 impl Model {
+    /// The pods of a Service.
+    pub fn pods_of(&self, service: &ObjectName) -> ServicePods {
+        let mut pods = ServicePods::default();
+        for slice in self.slices_of(service) {
+            pods.addresses
+                .extend(slice.addresses().chain(slice.unready()));
+            pods.local.extend(slice.local());
+            pods.ports.extend(slice.port_numbers());
+        }
+        pods
+    }
+
     /// Adds or updates an EndpointSlice.
     pub fn upsert_slice(&mut self, slice: &Slice) -> Outcome {
         let mut problems = Vec::new();

@@ -6,6 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -47,10 +48,10 @@ pub enum Phase {
 }
 
 /// An address in a network namespace.
-struct Address {
-    ip: IpAddr,
+pub(super) struct Address {
+    pub(super) ip: IpAddr,
     cookie: u64,
-    ifindex: u32,
+    pub(super) ifindex: u32,
     /// The other end of its interface, if that is a veth.
     peer: Option<u32>,
 }
@@ -212,6 +213,9 @@ impl Datapath {
     /// Translates the packets of the pods with these addresses at their veths, instead of their
     /// sockets. Returns the addresses that are on no veth of a pod.
     ///
+    /// Once the node has a wait device, the veths of all pods get the programs, since connections
+    /// to sleeping Services wait there (ADR 413).
+    ///
     /// # Errors
     /// A program cannot be attached, or a map cannot be written.
     pub fn sync_per_packet_pods(
@@ -229,10 +233,16 @@ impl Datapath {
 
         let mut veths = HashMap::new();
         let mut missing = wanted.clone();
+        let mut hooked = HashSet::new();
+        let hooks_all = attach::wait_interface().is_some();
         let own = probe::netns_cookie()?;
 
         // Entering each pod's namespace is only worth it if a pod is wanted.
-        let pods = if wanted.is_empty() { &[] } else { pods };
+        let pods = if wanted.is_empty() && !hooks_all {
+            &[]
+        } else {
+            pods
+        };
         for Address {
             ip,
             cookie,
@@ -242,10 +252,13 @@ impl Datapath {
         {
             // A pod with NET_ADMIN can have a veth that does not end on the node.
             let is_here = |peer: &u32| netlink::veth_peer(*peer) == Some(ifindex);
-            if let Some(ifindex) = peer
-                .filter(|_| cookie != own && wanted.contains(&ip))
-                .filter(is_here)
-            {
+            let is_wanted = wanted.contains(&ip);
+            let peer = peer.filter(|_| cookie != own && (is_wanted || hooks_all));
+            let Some(ifindex) = peer.filter(is_here) else {
+                continue;
+            };
+            hooked.insert(ifindex);
+            if is_wanted {
                 veths.insert(cookie, ifindex);
                 missing.remove(&ip);
             }
@@ -253,11 +266,16 @@ impl Datapath {
 
         let table = &self.inspect().maps[POD_NETNS];
         table.retain(|cookie| veths.contains_key(cookie))?;
-        attach::retain_foreign_pods(&self.pins, |ifindex| {
-            veths.values().any(|veth| *veth == ifindex)
-        })?;
+        attach::retain_foreign_pods(&self.pins, |ifindex| hooked.contains(&ifindex))?;
+        for ifindex in hooked {
+            let programs = Arc::clone(&self.state().programs);
+            let attached = attach::ensure_foreign_pod(&self.pins, &programs, ifindex);
+            // A pod that has just ended must not keep the others waiting.
+            if netlink::veth_peer(ifindex).is_some() {
+                attached?;
+            }
+        }
         for (cookie, ifindex) in veths {
-            attach::ensure_foreign_pod(&self.pins, &self.state().programs, ifindex)?;
             table.put(
                 &cookie,
                 &PodNetns {
@@ -512,6 +530,22 @@ fn address_pairs(flow: &Tuple) -> [(Tuple, Risk); 2] {
     [*flow, flow.reversed()].map(|tuple| (tuple.address_pair(), Risk::Always))
 }
 
+/// The network namespaces that have each address: none if the calling thread's has it, and
+/// otherwise those among `pods`. A pod with `NET_ADMIN` can give itself the address of another.
+///
+/// # Errors
+/// Addresses cannot be listed.
+pub fn find_namespaces(pods: &[PathBuf]) -> Result<HashMap<IpAddr, Vec<PathBuf>>, Error> {
+    let mut found = HashMap::<_, Vec<_>>::new();
+    for path in pods {
+        for address in in_netns(path, addresses).transpose()?.into_iter().flatten() {
+            found.entry(address.ip).or_default().push(path.clone());
+        }
+    }
+    found.extend(addresses()?.into_iter().map(|own| (own.ip, Vec::new())));
+    Ok(found)
+}
+
 /// Lists something in the calling thread's network namespace, and in the pods' that still exist.
 fn in_all_netns<T: Send>(
     pods: &[PathBuf],
@@ -533,7 +567,7 @@ fn cookies(pods: &[PathBuf]) -> Result<HashMap<Ip, u64>, Error> {
         .collect())
 }
 
-fn addresses() -> Result<Vec<Address>, Error> {
+pub(super) fn addresses() -> Result<Vec<Address>, Error> {
     let cookie = probe::netns_cookie()?;
     let decode = |it: nix::ifaddrs::InterfaceAddress| {
         let address = it.address?;

@@ -4,17 +4,19 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
+use std::time::Duration;
 
 use etherparse::checksum::Sum16BitWords;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage::{DelLink, NewLink, NewRoute, SetLink};
 use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder};
-use skep_abi::{Ip, PROTO_TCP, TUNNEL_MAC, WAITING};
+use skep_abi::{ConfigFlags, HOLDS, Ip, PROTO_TCP, TUNNEL_MAC, WAITING, hold_row};
 use skep_logic::{IpHeader, has_partial_checksum};
 
 use crate::datapath::Datapath;
 use crate::error::{Context as _, Error};
 use crate::inspect::waiting::{WaitingPacket, WaitingPackets};
+use crate::kernel::clock::deadline_ns;
 use crate::kernel::interface::interface_index;
 use crate::kernel::netlink::RouteNetlink;
 use crate::kernel::ring::watch_ring;
@@ -28,6 +30,24 @@ impl Datapath {
     /// The buffer cannot be mapped.
     pub fn waiting_packets(&self) -> Result<WaitingPackets, Error> {
         watch_ring(&self.pins, &WAITING).map(WaitingPackets)
+    }
+
+    /// Makes the new TCP connections to a service wait for `lease`, even if it has backends. Those
+    /// that [`Datapath::resend`] sends go on. `None` ends the hold.
+    ///
+    /// # Errors
+    /// The map cannot be written.
+    pub fn hold(&self, service: u32, lease: Option<Duration>) -> Result<(), Error> {
+        self.inspect().maps[HOLDS].put(&hold_row(service), &lease.map_or(0, deadline_ns))
+    }
+
+    /// Sets whether any Service answers empty connections, so that the programs look for their SYN
+    /// cookies.
+    ///
+    /// # Errors
+    /// The map cannot be written.
+    pub fn set_answers_empty(&self, on: bool) -> Result<(), Error> {
+        self.set_flag(ConfigFlags::ANSWERS_EMPTY, on)
     }
 
     /// Lets a packet arrive at its interface again, where all checks apply to it. If it would still

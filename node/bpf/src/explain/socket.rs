@@ -321,8 +321,8 @@ impl Caller for NewFlow {
         true
     }
 
-    fn has_timed_out(&self) -> bool {
-        false
+    fn waited(&self) -> skep_logic::Waited {
+        skep_logic::Waited::No
     }
 
     fn screen(&mut self, found: Decision) -> Decision {

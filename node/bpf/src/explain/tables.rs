@@ -65,7 +65,10 @@ impl<'a> KernelTables<'a> {
 }
 
 impl Tables for KernelTables<'_> {
-    fn note_use(&self, _service: u32) {}
+    /// A hold lasts for seconds, and changes only when a connection gets its backend.
+    fn is_held(&self, _service: u32) -> bool {
+        false
+    }
 }
 
 impl<M: Map<Key: Default + Show, Value: Default + Show>> Trie<M> for KernelTables<'_> {

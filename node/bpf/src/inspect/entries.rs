@@ -1,15 +1,12 @@
 //! The elements of any map, as text.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use skep_abi::{LAST_USED, MAPS, METRICS, MapKind};
+use skep_abi::{MAPS, METRICS, MapKind};
 use skep_tables::{MapEntry, list_entries};
 
 use crate::error::Error;
 use crate::inspect::Inspector;
-use crate::kernel::clock::now_ns;
-use crate::kernel::mapped::MappedRows;
 
 impl Inspector {
     /// The elements of a map, sorted. Of arrays, these are the rows that are in use. `None` if
@@ -23,15 +20,12 @@ impl Inspector {
             return Ok(None);
         };
 
-        // The texts of these two need more than one entry's bytes: the clock, and all CPUs' values.
-        let mut entries = if *spec == *LAST_USED {
-            self.last_used_entries()?
-        } else if *spec == *METRICS {
-            self.counter_entries()?
-        } else {
+        if *spec != *METRICS {
             return Ok(Some(list_entries(self, spec)?));
-        };
+        }
 
+        // The text of a counter needs all CPUs' values.
+        let mut entries = self.counter_entries()?;
         entries.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         Ok(Some(entries))
     }
@@ -51,24 +45,6 @@ impl Inspector {
                 .visit(|key, _| keys.extend([key.to_vec()]))?;
         }
         Ok(keys)
-    }
-
-    fn last_used_entries(&self) -> Result<Vec<MapEntry>, Error> {
-        let times = MappedRows::open(&self.pins, &LAST_USED, false)?.load(u32::MAX);
-        let now = now_ns();
-        let used = times
-            .into_iter()
-            .enumerate()
-            .filter(|(_, time_ns)| *time_ns != 0);
-        let entries = used.map(|(row, time_ns)| {
-            let idle = Duration::from_nanos(now.saturating_sub(time_ns));
-            MapEntry {
-                map: LAST_USED.name,
-                key: format!("service {row}"),
-                value: format!("{} s ago", idle.as_secs()),
-            }
-        });
-        Ok(entries.collect())
     }
 
     fn counter_entries(&self) -> Result<Vec<MapEntry>, Error> {

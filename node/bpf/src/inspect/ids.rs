@@ -1,6 +1,6 @@
 //! Reads where the sequences of ids stand (ADR 366).
 
-use skep_abi::{LAST_USED, NAME_LAST_ID, NAME_POLICY, NAMES, NameKey};
+use skep_abi::{NAME_LAST_ID, NAME_POLICY, NAMES, NameKey};
 use skep_netmodel::IdSequence;
 
 use crate::error::Error;
@@ -23,9 +23,8 @@ impl Inspector {
         }
 
         // Earlier versions recorded nothing, and the ids of their deleted objects may be above the
-        // highest one in use. The gap exceeds the objects that a node can have. Its half of
-        // `LAST_USED` keeps new Services away from the rows that old connections still write.
-        let gap = 8 * LAST_USED.entries + LAST_USED.entries / 2;
+        // highest one in use. The gap exceeds the objects that a node can have.
+        let gap = 1 << 20;
         let highest = self.names(kind)?.into_keys().max().unwrap_or(0);
         Ok(IdSequence::after(highest.wrapping_add(gap)))
     }

@@ -4,10 +4,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use aya::maps::{MapData, RingBuf};
-use skep_abi::{CT_TICK_BITS, SvcKey, TcProgram, WaitingHeader};
+use skep_abi::{CT_TICK_BITS, SVC, SvcKey, TcProgram, WaitingHeader};
+use skep_logic::{Flow, IpHeader};
 use tokio::io::unix::AsyncFd;
 
 use crate::error::{Context as _, Error};
+use crate::inspect::Inspector;
 use crate::kernel::clock::{now_ns, ticks};
 
 /// Packets that one call returns.
@@ -16,7 +18,7 @@ const BATCH_MAX: usize = 256;
 /// Reads the packets that wait. There must be only one reader.
 pub struct WaitingPackets(pub(crate) AsyncFd<RingBuf<MapData>>);
 
-/// A SYN or a datagram for a sleeping Service.
+/// A SYN or a datagram for a sleeping Service, or the first data after a SYN cookie.
 #[derive(Clone, Debug)]
 pub struct WaitingPacket {
     /// Its source.
@@ -46,6 +48,26 @@ pub enum Sender {
     Namespace(u32),
     /// Another host.
     Outside,
+}
+
+impl WaitingPacket {
+    /// Whether it is the first data of a connection whose handshake the node has answered.
+    pub fn follows_cookie(&self) -> bool {
+        let ip = IpHeader::parse(&self.frame).ok().flatten();
+        ip.is_some_and(|ip| Flow::parse(&self.frame, &ip).is_midstream())
+    }
+}
+
+impl Inspector {
+    /// The active backends of a packet's frontend; `None` if the packet would wait again.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn backends_for(&self, packet: &WaitingPacket) -> Result<Option<u32>, Error> {
+        let frontend = self.maps[SVC].get(&packet.frontend)?;
+        let own = frontend.filter(|it| it.service == packet.service);
+        Ok(own.map_or(Some(0), |it| (!it.makes_wait()).then_some(it.active)))
+    }
 }
 
 impl std::fmt::Debug for WaitingPackets {

@@ -105,6 +105,14 @@ impl Socket {
         u64::from_le_bytes(self.0.header.socket_id.cookie)
     }
 
+    /// The bytes at an offset of its `struct tcp_info`, if the query has asked for that.
+    pub(crate) fn tcp_info<const N: usize>(&self, offset: usize) -> Option<[u8; N]> {
+        self.0.nlas.iter().find_map(|nla| match nla {
+            Nla::TcpInfo(info) => info.get(offset..)?.first_chunk().copied(),
+            _ => None,
+        })
+    }
+
     /// The socket's value in [`Query::storage`], if it has one of this size.
     pub(crate) fn storage<T: Pod>(&self) -> Option<T> {
         let all = encode(self.0.nlas.iter().find(|nla| is_storage(nla))?);

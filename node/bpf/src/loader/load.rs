@@ -233,6 +233,8 @@ fn load_program(program: &mut Program) -> Result<OwnedFd, ProgramError> {
     match program {
         Program::CgroupSockAddr(program) => program.load()?,
         Program::CgroupSock(program) => program.load()?,
+        Program::CgroupSkb(program) => program.load()?,
+        Program::SocketFilter(program) => program.load()?,
         Program::SockOps(program) => program.load()?,
         Program::SchedClassifier(program) => program.load()?,
         Program::RawTracePoint(program) => program.load()?,

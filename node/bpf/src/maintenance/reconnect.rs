@@ -12,7 +12,7 @@ use std::{fs, io};
 
 use skep_abi::{
     Be16, CONFIG, ConfigFlags, Ip, NODE_ADDRS, NODE_OWN, PARKING_PORT, POD_NETNS, PROTO_UDP,
-    SCOPE_EXTERNAL, SVC, SvcKey, is_daemon_thread,
+    SCOPE_EXTERNAL, SVC, SvcFlags, SvcKey, is_daemon_thread,
 };
 use skep_tables::fallback_keys;
 
@@ -32,10 +32,11 @@ impl Inspector {
         gone: &HashSet<RemovedBackend>,
     ) -> Result<Vec<UdpSocketId>, Error> {
         let config = self.maps[CONFIG].get(&0)?.unwrap_or_default();
+        let netns = probe::netns_cookie()?;
 
         // A detached datapath translates nothing, and `pod_egress` moves the flows of endpoints.
         if config.flags.contains(ConfigFlags::DETACHED)
-            || self.maps[POD_NETNS].get(&probe::netns_cookie()?)?.is_some()
+            || self.maps[POD_NETNS].get(&netns)?.is_some()
         {
             return Ok(Vec::new());
         }
@@ -52,7 +53,7 @@ impl Inspector {
             // A removed backend with port 0 stands for all its ports.
             if dead.contains(&peer)
                 || dead.contains(&(peer.0, Be16::new(0)))
-                || self.is_udp_frontend(peer)?
+                || self.is_udp_frontend(peer, netns != config.netns_cookie)?
             {
                 stale.push(socket);
             }
@@ -60,7 +61,7 @@ impl Inspector {
         Ok(stale)
     }
 
-    fn is_udp_frontend(&self, (addr, port): (Ip, Be16)) -> Result<bool, Error> {
+    fn is_udp_frontend(&self, (addr, port): (Ip, Be16), is_in_pod: bool) -> Result<bool, Error> {
         let key = SvcKey {
             addr,
             port,
@@ -70,8 +71,14 @@ impl Inspector {
 
         let service = |addr| self.maps[SVC].get(&SvcKey { addr, ..key });
         let is_node = self.maps[NODE_ADDRS].get(&addr)? == Some(NODE_OWN);
-        if service(addr)?.is_some() || (is_node && service(addr.any())?.is_some()) {
-            return Ok(true);
+        let found = match service(addr)? {
+            None if is_node => service(addr.any())?,
+            found => found,
+        };
+        if let Some(frontend) = found {
+            // A pod's socket that has waited for a wake is translated at its veth. With another
+            // peer, it would miss the replies to the datagrams that waited.
+            return Ok(!(is_in_pod && frontend.flags.contains(SvcFlags::SLEEPS)));
         }
 
         for (map, key) in fallback_keys(&key) {

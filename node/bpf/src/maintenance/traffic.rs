@@ -6,7 +6,6 @@ use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use netlink_packet_sock_diag::inet::nlas::Nla;
 use netlink_packet_sock_diag::inet::{ExtensionFlags, StateFlags};
 use skep_abi::{
     CtEntryFlags, CtKind, ENDPOINTS, IPCACHE, Ip, NAME_ENDPOINT, NAME_NODE, NAME_SERVICE, NAMES,
@@ -383,15 +382,7 @@ fn observe_netns(
 
 fn decode_socket(socket: &Socket, netns: u64) -> Option<MeteredConnection> {
     let peer = Some(socket.peer()).filter(|peer| peer.port() != 0 && !peer.ip().is_loopback())?;
-    let info = socket.0.nlas.iter().find_map(|nla| {
-        if let Nla::TcpInfo(info) = nla {
-            Some(info)
-        } else {
-            None
-        }
-    })?;
-
-    let counter = |at: usize| Some(u64::from_ne_bytes(*info.get(at..)?.first_chunk()?));
+    let counter = |at| socket.tcp_info(at).map(u64::from_ne_bytes);
     let service = socket
         .storage::<SockOrigin>()
         .map_or(0, |origin| origin.service);
@@ -404,8 +395,7 @@ fn decode_socket(socket: &Socket, netns: u64) -> Option<MeteredConnection> {
         proto: PROTO_TCP,
         ends: [socket.local(), peer],
         bytes: TrafficBytes::of_socket(counter(TCPI_BYTES_ACKED)?, counter(TCPI_BYTES_RECEIVED)?),
-        rtt_us: Some(u32::from_ne_bytes(*info.get(TCPI_RTT..)?.first_chunk()?))
-            .filter(|rtt_us| *rtt_us > 0),
+        rtt_us: Some(u32::from_ne_bytes(socket.tcp_info(TCPI_RTT)?)).filter(|rtt_us| *rtt_us > 0),
     })
 }
 

@@ -14,11 +14,12 @@ use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use skep_informer::{EventType, Recorder};
+use skep_netmodel::PROXY_CONDITION;
 use skep_netmodel::election::{HEARTBEAT_PREFIX, NAMESPACE};
 use tokio_util::sync::CancellationToken;
 
 use super::status::{COMPONENT, ProxyState};
-use crate::own_node::{self, PROXY_CONDITION, SERVING_LABEL};
+use crate::own_node::{self, SERVING_LABEL};
 
 const INTERVAL: Duration = Duration::from_secs(4);
 /// A list that takes longer counts as an outage of the API server.

@@ -8,8 +8,9 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::json;
 use skep_informer::{EventType, Recorder};
+use skep_netmodel::PROXY_CONDITION;
 
-use crate::own_node::{self, NodeState, PROXY_CONDITION, SERVING_LABEL};
+use crate::own_node::{self, NodeState, SERVING_LABEL};
 
 /// The source of a service proxy's Events.
 pub(crate) const COMPONENT: &str = "skep-service-proxy";

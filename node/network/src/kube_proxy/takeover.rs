@@ -50,13 +50,21 @@ impl Takeover {
         }
     }
 
-    /// Follows the node's pods and kube-proxy's open flows. Never returns.
-    pub(crate) async fn run(self: Arc<Self>, client: Client, node: String) {
+    /// Follows the node's pods and kube-proxy's open flows. `has_sleepers` says whether a Service
+    /// scales to zero. Never returns.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        client: Client,
+        node: String,
+        has_sleepers: watch::Receiver<bool>,
+    ) {
         let config = Config::default().fields(&format!("spec.nodeName={node}"));
-        let watching = self
-            .stop_watch
-            .run_until_cancelled(self.watch_pods(&client, config));
-        tokio::join!(watching, self.apply_pods(), self.prune());
+        let watching = self.stop_watch.run_until_cancelled(self.watch_pods(
+            &client,
+            config,
+            has_sleepers.clone(),
+        ));
+        tokio::join!(watching, self.apply_pods(has_sleepers), self.prune());
     }
 
     /// Translates new connections. All Services must be in the tables.
@@ -151,7 +159,12 @@ impl Takeover {
         Ok(tokio::task::spawn_blocking(in_turn).await??)
     }
 
-    async fn watch_pods(&self, client: &Client, config: Config) {
+    async fn watch_pods(
+        &self,
+        client: &Client,
+        config: Config,
+        has_sleepers: watch::Receiver<bool>,
+    ) {
         let mut events = skep_informer::watch::<Pod>(client, config);
         let mut pods = HashMap::new();
         let mut proxies = HashMap::new();
@@ -179,15 +192,21 @@ impl Takeover {
             // A list is published only when it is complete.
             if !matches!(event, Event::Init | Event::InitApply(_)) {
                 *self.kube_proxy_pods.lock() = proxies.values().cloned().collect();
-                self.per_packet
-                    .send_if_modified(|it| it.replace(pods.clone()) != *it);
+                // With Services that scale to zero, any new pod needs the programs.
+                self.per_packet.send_if_modified(|it| {
+                    it.replace(pods.clone()) != *it || *has_sleepers.borrow()
+                });
             }
         }
     }
 
-    async fn apply_pods(&self) {
+    async fn apply_pods(&self, mut has_sleepers: watch::Receiver<bool>) {
         let mut per_packet = self.per_packet.subscribe();
-        while per_packet.changed().await.is_ok() {
+        loop {
+            tokio::select! {
+                Ok(()) = per_packet.changed() => {}
+                Ok(()) = has_sleepers.changed(), if self.per_packet.borrow().is_some() => {}
+            }
             let wanted = addresses(&per_packet);
             match self
                 .call(move |datapath, pods| datapath.sync_per_packet_pods(pods, &wanted))
@@ -256,6 +275,7 @@ pub fn detach_node(name: &str, settings: &StandaloneSettings) -> Result<bool> {
         ),
         detached => detached?,
     }
+    skep_bpf::remove_wait_device()?;
 
     // A chained plugin without a daemon keeps all pods from starting, also after a reboot.
     let install = Install {

@@ -9,16 +9,15 @@ use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use skep_bpf::{Applied, Datapath, Drift, Error, OpenConnections};
 use skep_clock::InstantExt as _;
-use skep_netmodel::sleep::Activity;
 use skep_netmodel::{
     Adjustments, BackendState, Census, Change, Edit, Ejection, ObjectName, PortName, Protocol,
     ServiceSpec,
 };
-use skep_observe::{Difference, Inspector, Verify};
+use skep_observe::{Difference, Inspector, Verify, v1};
 use tokio::sync::{Notify, watch};
 
 use super::tracker::TableUpdate;
-use crate::sleepers::{Sleepers, observe_activity};
+use crate::sleep::Sleepers;
 use crate::stale::PodNamespaces;
 
 /// A count of open connections is reused for this many times its duration, which bounds the CPU
@@ -199,7 +198,7 @@ impl ServiceTables {
         let mut desired = self.desired.lock();
         let now = self.created.elapsed();
         let desired = desired.get_or_insert_default();
-        let has_sleeper = !self.foreign_pods && update.has_sleeper();
+        let has_sleeper = update.has_sleeper();
         if has_sleeper {
             self.sleepers.prepare(&self.datapath);
         }
@@ -419,21 +418,8 @@ impl Verify for ServiceTables {
             .map(drop)
     }
 
-    fn activity(&self, services: &[ObjectName]) -> Option<Result<Vec<Option<Activity>>, Error>> {
-        // Use can be measured only where Skep knows the pods' interfaces.
-        let Some(PodNamespaces::Own(pods)) = self.pods.get() else {
-            return None;
-        };
-        let specs = services
-            .iter()
-            .map(|service| self.specs_of(service))
-            .collect();
-        Some(observe_activity(
-            &self.sleepers,
-            &self.datapath.inspect(),
-            pods,
-            specs,
-        ))
+    fn activity(&self) -> Vec<v1::Activity> {
+        self.sleepers.activity.lock().clone()
     }
 
     fn open_connections(&self) -> Option<Arc<OpenConnections>> {

@@ -13,7 +13,7 @@ use skep_bpf::Room;
 use skep_netmodel::slice::{Origin, Slice};
 use skep_netmodel::{
     Census, Change, Edit, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome,
-    PortName, Problem, ServiceSpec,
+    PortName, Problem, ServicePods, ServiceSpec,
 };
 use skep_netstream::{Backlog, Mark};
 
@@ -229,6 +229,10 @@ impl ServiceTracker {
             self.complete(write);
         }
         Progress::Done
+    }
+
+    pub(crate) fn pods_of(&self, service: &ObjectName) -> ServicePods {
+        self.model.pods_of(service)
     }
 
     /// Whether a change of a Service is not written completely.

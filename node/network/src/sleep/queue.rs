@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use skep_bpf::{Sender, WaitingPacket};
 use skep_clock::InstantExt as _;
+use skep_netmodel::sleep::report::Wake;
 use skep_netmodel::{ObjectName, Protocol};
 use skep_netstream::v1::WakeRequest;
 use skep_shares::{Ledger, WAITING_PACKETS};
@@ -29,6 +30,7 @@ pub(super) struct Port {
     pub(super) service: ObjectName,
     pub(super) name: String,
     pub(super) protocol: Protocol,
+    pub(super) is_v6: bool,
     pub(super) timeout: Duration,
 }
 
@@ -83,11 +85,23 @@ impl Call {
         }
         request
     }
+
+    /// The request as a part of the node's report.
+    pub(super) fn wake(&self, serial: u32) -> Wake {
+        Wake {
+            serial,
+            source: self.source,
+            is_from_node: self.sender == Sender::Host,
+            port_name: self.port.name.clone(),
+            range_port: self.range_port,
+            protocol: self.port.protocol.to_string(),
+        }
+    }
 }
 
 pub(super) struct Waiter {
     pub(super) packet: WaitingPacket,
-    call: Call,
+    pub(super) call: Call,
     added: Instant,
 }
 
@@ -97,6 +111,8 @@ pub(super) enum Outcome {
     Released,
     TimedOut,
     Denied,
+    /// The packet may not wake its Service, and was refused.
+    Ignored,
     Full,
     /// The packet could not be sent again.
     Lost,
@@ -130,6 +146,7 @@ impl Outcome {
             Self::Released => "released",
             Self::TimedOut => "timed_out",
             Self::Denied => "denied",
+            Self::Ignored => "ignored",
             Self::Full => "full",
             Self::Lost => "lost",
         }
@@ -165,11 +182,10 @@ impl Queue {
         self.owners.is_empty() && self.called.is_empty() && self.denied.is_empty()
     }
 
-    pub(super) fn packets(&self) -> impl Iterator<Item = &WaitingPacket> {
+    pub(super) fn waiters(&self) -> impl Iterator<Item = &Waiter> {
         self.owners
             .values()
             .flat_map(|share| share.services.values().flatten())
-            .map(|waiter| &waiter.packet)
     }
 
     /// Adds a packet. A repeated SYN takes the place and the deadline of the first.
@@ -241,7 +257,7 @@ impl Queue {
     }
 
     /// Removes packets. The next packet for one of their services causes a call at once.
-    pub(super) fn take(&mut self, is_taken: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
+    pub(super) fn take(&mut self, is_taken: impl FnMut(&Waiter) -> bool) -> Vec<Waiter> {
         let taken = self.remove(is_taken);
         for waiter in &taken {
             if self
@@ -321,7 +337,7 @@ impl Queue {
         self.remove(|waiter| waiter.call == *call)
     }
 
-    fn remove(&mut self, is_taken: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
+    fn remove(&mut self, mut is_taken: impl FnMut(&Waiter) -> bool) -> Vec<Waiter> {
         let mut taken = Vec::new();
         self.owners.retain(|owner, share| {
             let before = taken.len();
@@ -354,6 +370,7 @@ mod tests {
             service: ObjectName::new(format!("n{}", service / 100), "web"),
             name: String::new(),
             protocol,
+            is_v6: false,
             timeout: TIMEOUT,
         };
         let client = (client.to_be_bytes(), 1).into();

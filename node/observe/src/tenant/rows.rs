@@ -38,6 +38,11 @@ pub(super) fn services(
     })
 }
 
+/// The pod must be the namespace's too, because an EndpointSlice can have any address.
+pub(super) fn is_own_activity(scope: &Scope, row: &v1::Activity) -> bool {
+    scope.owns(&row.service) && scope.pod_at(&row.address).is_some()
+}
+
 pub(super) fn endpoint(scope: &Scope, row: v1::Endpoint) -> Option<v1::Endpoint> {
     scope.owns(&row.pod).then_some(v1::Endpoint {
         id: 0,
@@ -125,6 +130,18 @@ mod tests {
                 .unwrap();
         let all: Vec<v1::Service> = from_value(all).unwrap();
         assert_eq!(Vec::from_iter(services(&Scope::example(), all)), [own]);
+    }
+
+    #[test]
+    fn activity_needs_an_own_service_and_an_own_pod() {
+        for (service, address, is_shown) in [
+            ("a/web", "10.42.0.5", true),
+            ("a/web", "10.42.0.6", false),
+            ("ab/web", "10.42.0.5", false),
+        ] {
+            let row = from_value(json!({"service": service, "address": address})).unwrap();
+            assert_eq!(is_own_activity(&Scope::example(), &row), is_shown);
+        }
     }
 
     #[test]

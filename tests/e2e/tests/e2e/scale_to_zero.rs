@@ -119,6 +119,29 @@ impl Stage {
             .map(drop)
     }
 
+    /// Waits until it is awake, and fails unless it stays so for three idle times of 8 seconds.
+    fn stays_awake(&self) -> Result<()> {
+        let condition = "jsonpath={.status.conditions[?(@.type=='Asleep')]}";
+        let is_awake = |text: &str| text.contains("Awake");
+        self.0
+            .wait_for(&["service", "wiki", "-o", condition], is_awake)?;
+        // A node that lacks the endpoint asks for a wake again, which renews the condition.
+        self.wait_for_nodes()?;
+        let awake = self
+            .0
+            .wait_for(&["service", "wiki", "-o", condition], is_awake)?;
+
+        let clock = EXAMPLE.replace("wiki", "clock").replace("\"60\"", "\"24\"");
+        self.0
+            .apply(&clock.replace("[serve]", "[serve, --drain-ms=0]"))?;
+        self.kubectl("wait --for=condition=Asleep service/clock --timeout=120s")?;
+        assert_eq!(
+            self.kubectl(&format!("get service wiki -o {condition}"))?,
+            awake
+        );
+        Ok(())
+    }
+
     /// Changes whenever the workload is scaled.
     fn generation(&self) -> Result<String> {
         self.kubectl("get deployment wiki -o jsonpath={.metadata.generation}")
@@ -323,34 +346,126 @@ fn datagrams_keep_a_service_awake_unless_a_policy_drops_them() -> Result<()> {
     let send = format!("while :; do echo >/dev/udp/{ip}/514; sleep 0.2; done 2>/dev/null");
     let mut sender = shell(&stage.0, &stage.0.fleet.nodes()[0], Some("client-0"))?;
     let _sender = Lines::of(sender.args(["-c", &send]))?;
-    let condition = "jsonpath={.status.conditions[?(@.type=='Asleep')]}";
-    stage
-        .0
-        .wait_for(&["service", "wiki", "-o", condition], |text| {
-            text.contains("Awake")
-        })?;
-    // A node that lacks the endpoint asks for a wake again, which renews the condition.
-    stage.wait_for_nodes()?;
-    let awake = stage
-        .0
-        .wait_for(&["service", "wiki", "-o", condition], |text| {
-            text.contains("Awake")
-        })?;
-
-    // Another Service sleeps after three times the idle time.
-    stage.0.apply(
-        &EXAMPLE
-            .replace("wiki", "clock")
-            .replace("\"60\"", "\"24\"")
-            .replace("[serve]", "[serve, --drain-ms=0]"),
-    )?;
-    stage.kubectl("wait --for=condition=Asleep service/clock --timeout=120s")?;
-    assert_eq!(
-        stage.kubectl(&format!("get service wiki -o {condition}"))?,
-        awake
-    );
+    stage.stays_awake()?;
     stage.0.apply(POLICY)?;
     stage.wait_asleep()
+}
+
+#[test]
+fn data_for_a_pod_is_use_unless_it_is_a_probe_or_ignored() -> Result<()> {
+    let stage = Stage::new(TestFleet::in_turn()?)?;
+    let probed = EXAMPLE.replace("tcpSocket: {port", "httpGet: {path: /, port");
+    let manifest = probed.replace("[serve]", "[serve, --drain-ms=0]");
+    stage.0.apply(&manifest.replace("\"60\"", "\"1\""))?;
+    stage.wait_asleep()?;
+
+    stage.kubectl("annotate --overwrite service wiki service.skep.io/idle-seconds=8")?;
+    stage.get(
+        0,
+        &stage.kubectl("get service wiki -o jsonpath={.spec.clusterIP}")?,
+    )?;
+    let pod = stage.kubectl("get pods -l app=wiki -o jsonpath={.items[0].status.podIP}")?;
+    let scrape = format!(
+        "while :; do busybox wget -qO- http://{pod}:8080/; sleep 0.2; done >/dev/null 2>&1"
+    );
+    let mut scraper = shell(&stage.0, &stage.0.fleet.nodes()[0], Some("client-0"))?;
+    let _scraper = Lines::of(scraper.args(["-c", &scrape]))?;
+    stage.stays_awake()?;
+
+    let client = stage.kubectl("get pod client-0 -o jsonpath={.status.podIP}")?;
+    stage.kubectl(&format!(
+        "annotate service wiki service.skep.io/ignored-sources={client}"
+    ))?;
+    stage.wait_asleep()?;
+    let ip = stage.kubectl("get service wiki -o jsonpath={.spec.clusterIP}")?;
+    let error = stage.get(0, &ip).unwrap_err().to_string();
+    assert!(error.contains("refused"), "{error}");
+    Ok(())
+}
+
+#[test]
+fn a_bad_release_that_arrives_during_sleep_leaves_the_previous_one_serving() -> Result<()> {
+    let stage = Stage::new(TestFleet::in_turn()?)?;
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("wiki.yaml");
+    let chart = EXAMPLE
+        .replace("\"60\"", "\"1\"")
+        .replace("[serve]", "[serve, --drain-ms=0]");
+    let chart = chart.replace(
+        "spec:\n  selector: {match",
+        "spec:\n  replicas: 2\n  selector: {match",
+    );
+    let apply = |manifest: &str| {
+        std::fs::write(&file, manifest)?;
+        stage.kubectl(&format!(
+            "apply --server-side --field-manager=helm -f {}",
+            file.display()
+        ))
+    };
+    let replicas = || stage.kubectl("get deployment wiki -o jsonpath={.spec.replicas}");
+    apply(&chart)?;
+    stage.wait_asleep()?;
+
+    // The Service knew the replicas, and is replaced.
+    stage.kubectl("delete service wiki")?;
+    let (_, service) = chart.split_once("---").context("no Service")?;
+    apply(&service.replace("\"1\"", "\"600\""))?;
+    stage.wait_asleep()?;
+    let ip = stage.kubectl("get service wiki -o jsonpath={.spec.clusterIP}")?;
+    stage.get(0, &ip)?;
+    assert_eq!(replicas()?, "2");
+    apply(&chart)?;
+    stage.wait_asleep()?;
+
+    apply(&chart.replace(
+        "      containers:",
+        "      schedulerName: none\n      containers:",
+    ))?;
+    stage.get(0, &ip)?;
+    stage.wait_for_event("PreviousReleaseStarted")?;
+    assert!(
+        stage
+            .kubectl("rollout status deployment wiki --timeout=1s")
+            .is_err()
+    );
+
+    apply(&chart)?;
+    stage.wait_asleep()?;
+    stage.kubectl("set env deployment/wiki RELEASE=2")?;
+    stage.0.wait_for(&["events"], |text| {
+        text.contains("to start its new release")
+    })?;
+    stage.wait_asleep()
+}
+
+#[test]
+fn a_connection_waits_for_a_pod_without_a_probe_that_first_calls_its_own_service() -> Result<()> {
+    let stage = Stage::new(TestFleet::in_turn()?)?;
+    let ip = stage.add("wiki")?;
+    stage.wait_asleep()?;
+    stage.kubectl("annotate --overwrite service wiki service.skep.io/scale-paused=true")?;
+    let start = format!(
+        "wget -qO- http://{ip}/; sleep 2; echo '{{}}' >/tmp/index.html; exec httpd -f -p 8080 -h /tmp"
+    );
+    let container = json!({
+        "name": "server",
+        "image": "busybox:1",
+        "command": ["sh", "-c", start],
+        "ports": [{"name": "http", "containerPort": 8080}],
+    });
+    let pod = json!({"terminationGracePeriodSeconds": 0, "containers": [container]});
+    let patch = json!({"spec": {"template": {"spec": pod}}}).to_string();
+    stage
+        .0
+        .fleet
+        .kubectl(&["patch", "deployment", "wiki", "--type=merge", "-p", &patch])?;
+    stage.kubectl("annotate service wiki service.skep.io/scale-paused-")?;
+    stage.wait_for_event("ScaledFromZero")?;
+
+    stage.wait_asleep()?;
+    stage.wait_for_nodes()?;
+    assert_eq!(stage.get(0, &ip)?, json!({}));
+    Ok(())
 }
 
 fn only_who_may_scale_may_change_it(stage: &Stage) -> Result<()> {
@@ -385,7 +500,7 @@ fn only_who_may_scale_may_change_it(stage: &Stage) -> Result<()> {
 }
 
 #[test]
-fn restarts_lose_no_state_and_a_silent_node_counts_as_busy() -> Result<()> {
+fn restarts_lose_no_state_and_a_dead_node_keeps_nothing_awake() -> Result<()> {
     let mut stage = Stage::new(TestFleet::start("e2e-sleep", Options::default())?)?;
     let ip = stage.add("wiki")?;
     let node = stage.0.fleet.nodes().remove(1);
@@ -395,11 +510,9 @@ fn restarts_lose_no_state_and_a_silent_node_counts_as_busy() -> Result<()> {
     stage.0.fleet.kill_node(&node)?;
     stage.0.fleet.stop_server(&server)?;
     stage.0.fleet.start_server(&server)?;
-    let first = stage.get(0, &ip)?;
-    assert!(stage.wait_for_event("NodeSilent")?.contains(&node));
-    assert_eq!(stage.get(0, &ip)?["pod"], first["pod"]);
-    stage.0.fleet.start_node(&node, &[])?;
+    stage.get(0, &ip)?;
     stage.wait_asleep()?;
+    stage.0.fleet.start_node(&node, &[])?;
     connections_wait_across_a_restart(&mut stage, &ip)
 }
 

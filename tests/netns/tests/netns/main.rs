@@ -1,6 +1,7 @@
 //! Tests of the datapath with real sockets.
 #![allow(clippy::arithmetic_side_effects, clippy::unwrap_used)]
 
+mod activity;
 mod announce;
 mod balancing;
 mod big_tcp;

@@ -1,17 +1,17 @@
 //! Connections to Services that scale to zero. The tests take the part of the daemon.
 
-use std::io::{BufRead as _, BufReader, ErrorKind, Read as _};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_abi::{LAST_USED, Metric, PROTO_TCP, WAITING_PER_TICK_MAX};
+use skep_abi::{Metric, PROTO_TCP, WAITING_PER_TICK_MAX};
 use skep_bpf::{ExplainContext, Explainer, Question, Sender, Verdict, WaitingPacket};
 use skep_netmodel::sleep::{Phase, Sleep};
 use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, RoutingMode, Scope};
 use skep_netns::{
     Cluster, OUTSIDE, POD_PORT, Setup, backend, call_at, cluster_ip, datagrams_at, moved,
-    node_port, service, there_and_back, write_element,
+    node_port, service, there_and_back,
 };
 use skep_testkit::{Netns, wait_until};
 use socket2::{Domain, Socket, Type};
@@ -42,8 +42,20 @@ fn start(routing: RoutingMode) -> Cluster {
     cluster
 }
 
-/// Sets a TCP and a UDP service of each family on the first node.
+fn sleep(phase: Phase) -> Sleep {
+    Sleep {
+        wake_timeout_s: 1,
+        phase,
+        answers_empty_connections: false,
+    }
+}
+
 fn serve(cluster: &Cluster, phase: Phase, backends: &[IpAddr]) {
+    serve_with(cluster, sleep(phase), backends);
+}
+
+/// Sets a TCP and a UDP service of each family on the first node.
+fn serve_with(cluster: &Cluster, sleep: Sleep, backends: &[IpAddr]) {
     for (family, protocol) in [0, 1]
         .into_iter()
         .flat_map(|it| [(it, Protocol::Tcp), (it, Protocol::Udp)])
@@ -60,12 +72,6 @@ fn serve(cluster: &Cluster, phase: Phase, backends: &[IpAddr]) {
             unreachable!()
         };
         let spec = Arc::make_mut(spec);
-        let sleep = Sleep {
-            idle_s: 1,
-            wake_timeout_s: 1,
-            phase,
-            since_s: 0,
-        };
         (spec.name.v6, spec.options.sleep) = (family == 1, Some(sleep));
         cluster.nodes[0]
             .datapath()
@@ -152,9 +158,9 @@ fn all_clients_reach_the_backend(routing: RoutingMode) {
         {
             serve(&cluster, Phase::Asleep, &[]);
             let (socket, packet) = begin(&cluster, client, kind);
-            assert!(kernel.still_waits(&packet).unwrap());
+            assert_eq!(kernel.backends_for(&packet).unwrap(), None);
             serve(&cluster, Phase::Asleep, &pod.addresses);
-            assert!(!kernel.still_waits(&packet).unwrap());
+            assert_eq!(kernel.backends_for(&packet).unwrap(), Some(1));
             resend(&cluster, packet.clone(), false);
             let is_tracked = || {
                 Ok(!kernel
@@ -253,108 +259,98 @@ fn a_packet_that_has_waited_in_vain_is_refused() {
 }
 
 #[test]
-fn connections_count_as_use_and_waiting_ones_do_not() {
+fn a_hold_keeps_syns_waiting_until_they_are_released_or_its_lease_ends() {
     let cluster = start(RoutingMode::Native);
     let node = &cluster.nodes[0];
-    let pods = [(cluster.pod(0, 0).attachment.netns.clone(), String::new())];
-    let kernel = node.datapath().inspect();
-    let in_use = |id| {
-        node.netns
-            .enter(|| kernel.services_in_use(&pods))
-            .unwrap()
-            .unwrap()
-            .open
-            .contains(&id)
-    };
-    for (from, to) in clients(&cluster) {
+    let pod = cluster.pod(1, 0);
+    for client in clients(&cluster) {
         serve(&cluster, Phase::Asleep, &[]);
-        let last_used = kernel.last_used().unwrap();
-        let (
-            waiting,
-            WaitingPacket {
-                service: id,
-                sender,
-                ..
+        let (_, first) = begin(&cluster, client, Type::STREAM);
+        node.datapath().hold(first.service, Some(LONG)).unwrap();
+        serve(&cluster, Phase::Awake, &pod.addresses);
+
+        let (socket, packet) = begin(&cluster, client, Type::STREAM);
+        resend(&cluster, packet, false);
+        assert_eq!(greeter(&socket), pod.name);
+
+        node.datapath()
+            .hold(first.service, Some(Duration::ZERO))
+            .unwrap();
+        let (from, to) = client;
+        let call = || call_at(from, to).unwrap().0;
+        let is_outside = std::ptr::eq(from, &cluster.outside);
+        assert_eq!(
+            if is_outside {
+                call()
+            } else {
+                node.inside(call)
             },
-        ) = begin(&cluster, (from, to), Type::STREAM);
-        wait_until("the last connection to close", TIMEOUT, || Ok(!in_use(id))).unwrap();
-        drop(waiting);
-        serve(&cluster, Phase::Awake, &cluster.pod(1, 0).addresses);
-        write_element(node.pin_dir(), &LAST_USED, &id, &0_u64).unwrap();
-        let never = last_used.idle(id);
-        let call = || call_at(from, to).unwrap();
-        let _open = if sender == Sender::Outside {
-            call()
-        } else {
-            node.inside(call)
-        };
-        assert!(
-            in_use(id) && last_used.idle(id) < never,
-            "{sender:?} to {to}"
+            pod.name
         );
     }
 }
 
-#[test]
-fn a_pod_whose_sockets_cannot_be_listed_is_an_error_while_it_has_an_interface() {
-    let cluster = Cluster::new(&Setup {
-        nodes: 1,
-        pods: 1,
-        ..Setup::default()
-    });
-    let node = &cluster.nodes[0];
-    let interface = &cluster.pod(0, 0).attachment.host_ifname;
-    let kernel = node.datapath().inspect();
-    let list = |name: &str| {
-        node.netns
-            .enter(|| kernel.services_in_use(&[("/dev/null".into(), name.into())]))
-            .unwrap()
-    };
-    let error = list(interface).unwrap_err().to_string();
-    assert!(error.contains("list the sockets in /dev/null"), "{error}");
-    list("gone").unwrap();
+/// The name of the pod that has answered a connection.
+fn greeter(mut socket: &Socket) -> String {
+    let mut answer = [0; 256];
+    let len = socket.read(&mut answer).unwrap();
+    let text = str::from_utf8(&answer[..len]).unwrap();
+    text.split(' ').next().unwrap().to_owned()
 }
 
 #[test]
-fn a_datagram_of_any_client_is_a_delivery_at_the_node_of_its_backend() {
+fn an_empty_connection_is_answered_and_only_data_waits() {
     let cluster = start(RoutingMode::Native);
-    let undelivered = |node: usize, backend: IpAddr| {
-        let kernel = cluster.nodes[node].datapath().inspect();
-        kernel
-            .undelivered(&kernel.deliveries().unwrap(), backend)
-            .unwrap()
-    };
-    assert_eq!(
-        undelivered(0, cluster.pod(1, 0).addresses[0]),
-        Duration::MAX
-    );
-    assert_eq!(
-        undelivered(0, cluster.nodes[1].spec.addresses[0]),
-        Duration::ZERO
-    );
-    for (node, (from, to)) in clients(&cluster)
-        .into_iter()
-        .flat_map(|it| [(0, it), (1, it)])
-    {
-        let addresses = &cluster.pod(node, 1).addresses;
-        serve(&cluster, Phase::Awake, addresses);
-        let open = || datagrams_at(from, 0, to);
-        let socket = if std::ptr::eq(from, &cluster.outside) {
-            open()
-        } else {
-            cluster.nodes[0].inside(open)
+    let node = &cluster.nodes[0];
+    node.datapath().set_answers_empty(true).unwrap();
+    let serve = |phase, backends: &[IpAddr]| {
+        let sleep = Sleep {
+            answers_empty_connections: true,
+            ..sleep(phase)
         };
-        let began = std::time::Instant::now();
-        wait_until(
-            &format!("a delivery through {to} on node {node}"),
-            TIMEOUT,
-            || {
-                socket.send(b"who")?;
-                let waited = began.elapsed();
-                Ok(undelivered(node, addresses[usize::from(to.is_ipv6())]) < waited)
-            },
-        )
-        .unwrap();
+        serve_with(&cluster, sleep, backends);
+    };
+    let connect = |to: SocketAddr| {
+        let connected = cluster
+            .outside
+            .enter(|| TcpStream::connect_timeout(&to, TIMEOUT));
+        let stream = connected.unwrap().unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream
+    };
+
+    for pod in [cluster.pod(0, 1), cluster.pod(1, 0)] {
+        for address in &node.spec.addresses {
+            let to = SocketAddr::new(*address, PORT);
+            serve(Phase::Asleep, &[]);
+            let waited = node.counter(Metric::Waiting);
+            let mut check = connect(to);
+            check.shutdown(Shutdown::Write).unwrap();
+            assert_eq!(
+                check.read(&mut [0]).unwrap_err().kind(),
+                ErrorKind::ConnectionReset
+            );
+            assert_eq!(node.counter(Metric::Waiting), waited);
+
+            // Only the first segment can open the connection. The others must not end it.
+            let mut client = connect(to);
+            client.set_nodelay(true).unwrap();
+            client.write_all(b"first").unwrap();
+            client.write_all(b"second").unwrap();
+            let packet = next_waiting(&cluster, 0, client.local_addr().unwrap());
+            assert!(packet.follows_cookie());
+            serve(Phase::Awake, &pod.addresses);
+            client.write_all(b"third").unwrap();
+            resend(&cluster, packet, false);
+
+            let mut reader = BufReader::new(client);
+            let mut greeting = String::new();
+            reader.read_line(&mut greeting).unwrap();
+            assert!(greeting.starts_with(&pod.name), "{greeting}");
+            let mut echo = [0; 16];
+            reader.read_exact(&mut echo).unwrap();
+            assert_eq!(&echo, b"firstsecondthird");
+        }
     }
 }
 
@@ -399,12 +395,7 @@ fn a_namespace_with_many_flooded_services_leaves_room_for_another() {
     let ports = 31_000..31_000 + SERVICES;
     for port in ports.clone() {
         serve_in(node, "greedy", Protocol::Udp, port, &[], |spec| {
-            spec.options.sleep = Some(Sleep {
-                idle_s: 1,
-                wake_timeout_s: 1,
-                phase: Phase::Asleep,
-                since_s: 0,
-            });
+            spec.options.sleep = Some(sleep(Phase::Asleep));
         });
     }
 
@@ -438,12 +429,7 @@ fn explain_names_the_backend_of_a_client_with_session_affinity() {
     };
     let spec = Arc::make_mut(spec);
     spec.affinity_timeout_s = 3_600;
-    spec.options.sleep = Some(Sleep {
-        idle_s: 1,
-        wake_timeout_s: 1,
-        phase: Phase::Awake,
-        since_s: 0,
-    });
+    spec.options.sleep = Some(sleep(Phase::Awake));
     node.datapath().apply_services(&[change]).unwrap();
 
     let client = cluster.pod(0, 0);
@@ -496,12 +482,7 @@ fn with_direct_server_return_a_datagram_waits_at_both_nodes_if_its_source_is_all
             let spec = Arc::make_mut(spec);
             (spec.options.dsr, spec.options.algorithm, spec.sources) =
                 (true, Algorithm::Maglev, vec![source.into()]);
-            spec.options.sleep = Some(Sleep {
-                idle_s: 1,
-                wake_timeout_s: 1,
-                phase,
-                since_s: 0,
-            });
+            spec.options.sleep = Some(sleep(phase));
             cluster.nodes[node]
                 .datapath()
                 .apply_services(&[change])

@@ -16,11 +16,11 @@ use skep_global::global;
 use skep_logic::{
     Client, Decision, FrontendTables as _, History, ON_LINK_HOPS, Part, Tables as _, Transport,
     copy, copy_reversed, decide_first_datagram, is_in_place, is_service_address, is_sticky,
-    joins_session, usable,
+    joins_session, usable, waits,
 };
 
 use self::caller::{decide_packet, recall_backend, screen_external, screen_missing};
-use super::{flood, synproxy};
+use super::{cookie, flood, synproxy};
 use crate::context::{Context, Destination, PortPolicy, Screening};
 use crate::kernel::packet::AnyPacket;
 use crate::kernel::socket::find_called_address;
@@ -76,10 +76,17 @@ pub fn needs_no_answer(packet: impl AnyPacket, cx: &mut Context) -> bool {
     cx.query.client = Client::External;
     let found = Services.lookup(&cx.flow.tuple, &mut cx.query);
     let is_ours = match screen_external(packet, cx, found) {
-        Decision::Serve => usable(&cx.query.frontend) != 0 && !cx.query.frontend.makes_wait(),
+        Decision::Serve => usable(&cx.query.frontend) != 0 && !must_wait(packet, cx),
         screened => screened == Decision::SourceDenied,
     };
     is_ours && !is_left_to_netfilter(cx)
+}
+
+/// Whether a new connection to the query's frontend would wait for its Service.
+#[inline(always)]
+pub fn must_wait(packet: impl AnyPacket, cx: &Context) -> bool {
+    cx.query.frontend.flags.contains(SvcFlags::SLEEPS)
+        && waits(&Services, &cx.query, packet.waited())
 }
 
 /// Whether a packet that has a connection to a Service needs the decision again.
@@ -116,16 +123,21 @@ pub fn balance_diverted(packet: impl AnyPacket, cx: &mut Context) -> Step {
         return Ok(());
     }
 
-    // The host keeps its address, and gets a port that none of its sockets has. A backend in the
-    // host network must reply to the wait address, since loopback has no program.
-    let entry = &mut cx.conn.entry;
-    let source = if is_host_local(&entry.to.dst) {
+    // The host gets a port that none of its sockets has.
+    let source = if is_host_local(&cx.conn.entry.to.dst) {
+        // A backend in the host network must reply to the wait address, since loopback has no
+        // program.
         &cx.ip.dst
+    } else if cx.is_on(ConfigFlags::FOREIGN) && find_source(packet, cx, Destination::Translated, 0)
+    {
+        // In another CNI's tunnel, the node's address would fail a strict `rp_filter`.
+        &cx.snat_addr
     } else {
         &cx.ip.src
     };
+    let entry = &mut cx.conn.entry;
     copy(&mut entry.to.src, source);
-    entry.flags = CtEntryFlags::SNAT | CtEntryFlags::SLEEPS;
+    entry.flags = CtEntryFlags::SNAT | CtEntryFlags::DIVERTED;
     entry.ifindex = packet.ifindex();
     track::add(packet, cx, PortPolicy::HOST)?;
     note_session(cx);
@@ -195,8 +207,8 @@ pub fn is_error_for_other_node(packet: impl AnyPacket, cx: &mut Context) -> bool
         && find_remote_dsr_backend(packet, cx)
 }
 
-/// Whether a Service would give a backend to a new connection from outside with the packet's tuple.
-/// Its frontend is then in `cx.query`.
+/// Whether a Service would give a backend to a new connection from outside with the packet's tuple,
+/// or answer it while it sleeps. Its frontend is then in `cx.query`.
 #[inline(always)]
 pub fn is_served(packet: impl AnyPacket, cx: &mut Context) -> bool {
     cx.query.client = Client::External;
@@ -207,7 +219,9 @@ pub fn is_served(packet: impl AnyPacket, cx: &mut Context) -> bool {
     let frontend = &cx.query.frontend;
     let has_backend = frontend.active | frontend.terminating != 0;
     let is_away = SvcFlags::DRAINING | SvcFlags::ASLEEP;
-    if !has_backend || frontend.flags.intersects(is_away) || is_left_to_netfilter(cx) {
+    let is_answered = (has_backend && !frontend.flags.intersects(is_away))
+        || frontend.flags.contains(SvcFlags::ANSWERS_EMPTY);
+    if !is_answered || is_left_to_netfilter(cx) {
         return false;
     }
     // Other segments are screened once they have become a SYN.
@@ -324,9 +338,9 @@ fn open_local(packet: impl AnyPacket, cx: &mut Context) -> Step {
 fn is_settled(cx: &mut Context) -> bool {
     cx.query.client = Client::External;
     let is_served = Services.lookup(&cx.flow.tuple, &mut cx.query) == Decision::Serve;
-    // Each datagram renews its client's affinity, and keeps its Service awake.
+    // Each datagram renews its client's affinity.
     let frontend = &cx.query.frontend;
-    if !is_served || is_sticky(frontend) || frontend.flags.contains(SvcFlags::SLEEPS) {
+    if !is_served || is_sticky(frontend) || frontend.makes_wait() {
         return false;
     }
     recall_backend(cx);
@@ -338,6 +352,7 @@ fn open_external(packet: impl AnyPacket, cx: &mut Context) -> Step {
     match decide_external(packet, cx) {
         Decision::Serve => connect_external(packet, cx),
         Decision::Pass => Ok(()),
+        Decision::Wait if cookie::answers_for_pods(cx) => Err(Stop::COOKIE),
         refused => refuse(cx, refused, packet.len()),
     }
 }
@@ -431,7 +446,7 @@ fn set_backend(cx: &mut Context) {
     copy(&mut entry.to.dst, &cx.query.backend.addr);
     entry.to.dst_port = cx.query.backend.port;
     entry.service = cx.query.frontend.service;
-    entry.flags = CtEntryFlags::SLEEPS.when(flags.contains(SvcFlags::SLEEPS));
+    entry.flags = CtEntryFlags::empty();
 }
 
 /// Such a SYN may be forged, so the connection keeps its backend. If it is real, the backend

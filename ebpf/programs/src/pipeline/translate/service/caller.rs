@@ -2,7 +2,7 @@
 
 use skep_abi::{ConfigFlags, CtKind, PROTO_UDP, SvcFlags, Tuple};
 use skep_global::global;
-use skep_logic::{Caller, Client, Decision, History, Query, copy, decide, is_hashed};
+use skep_logic::{Caller, Client, Decision, History, Query, Waited, copy, decide, is_hashed};
 
 use super::is_syn_on_open_connection;
 use crate::context::{Context, Screening};
@@ -42,8 +42,8 @@ impl<P: AnyPacket, S: Fn(&mut Context, Decision) -> Decision> Caller for PacketC
     }
 
     #[inline(always)]
-    fn has_timed_out(&self) -> bool {
-        self.packet.is_wait_expired()
+    fn waited(&self) -> Waited {
+        self.packet.waited()
     }
 
     #[inline(always)]
