@@ -404,6 +404,8 @@ fn plan_activity(uses: &[Use], drain: Option<(i64, Instant)>) -> Activity {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::RangeInclusive;
+
     use skep_netmodel::sleep::{Exclusions, State, Target};
     use skep_netmodel::{Protocol, ServicePods};
 
@@ -421,7 +423,7 @@ mod tests {
                 ignores_idle_connections: false,
                 answers_empty_connections: false,
                 exclusions: Exclusions {
-                    ports: [ignored_port..=ignored_port].into(),
+                    ports: vec![RangeInclusive::new(ignored_port, ignored_port)],
                     sources: Vec::new(),
                 },
             },

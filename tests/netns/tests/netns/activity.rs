@@ -2,6 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use skep_bpf::{ActivityMeter, Counted};
@@ -137,7 +138,7 @@ fn the_own_connections_of_a_pod_and_ignored_traffic_are_no_use() {
     let other = cluster.pod(1, 0);
     for family in [0, 1] {
         let counted = Counted {
-            ignored_ports: [PORT + 1..=PORT + 2].into(),
+            ignored_ports: vec![RangeInclusive::new(PORT + 1, PORT + 2)],
             ignored_sources: vec![monitor.addresses[family].into()],
             ..Counted::default()
         };
@@ -220,7 +221,7 @@ fn in_the_host_network_only_the_served_ports_count() {
     let client = cluster.pod(0, 1);
     for family in [0, 1] {
         let counted = Counted {
-            served: [PORT..=PORT].into(),
+            served: vec![RangeInclusive::new(PORT, PORT)],
             ..Counted::default()
         };
         let own = (&*node.netns, node.spec.addresses[family]);
