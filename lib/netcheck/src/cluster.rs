@@ -8,12 +8,17 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use serde::{Deserialize, Serialize};
 use serde_json::Result;
 use serde_json::value::RawValue;
+use skep_balancing::sleep::IDLE;
 use skep_netmodel::slice::Slice;
 
+use crate::caller::Caller;
 use crate::index::Index;
 use crate::object::{Named, Pod, Service, Workload};
 use crate::policy::Policy;
 use crate::{Finding, ingress, policy, service};
+
+const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
+const GATEWAY: &str = "/apis/gateway.networking.k8s.io/v1";
 
 /// A kind that the checks read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -34,6 +39,12 @@ pub enum Kind {
     Secret,
     Namespace,
     Node,
+    MutatingWebhookConfiguration,
+    ValidatingWebhookConfiguration,
+    APIService,
+    CustomResourceDefinition,
+    TCPRoute,
+    UDPRoute,
 }
 
 /// The objects of a cluster, or of one namespace.
@@ -54,6 +65,7 @@ pub struct Cluster {
     pub(crate) secrets: Vec<Named>,
     pub(crate) namespaces: Vec<Named>,
     pub(crate) nodes: Vec<Named>,
+    pub(crate) callers: Vec<(Kind, Caller)>,
 }
 
 #[derive(Deserialize)]
@@ -85,6 +97,15 @@ impl Kind {
         Self::DaemonSet,
         Self::CronJob,
     ];
+    /// The kinds that make a client call the endpoints of a Service instead of its address.
+    pub const CALLERS: [Self; 6] = [
+        Self::MutatingWebhookConfiguration,
+        Self::ValidatingWebhookConfiguration,
+        Self::APIService,
+        Self::CustomResourceDefinition,
+        Self::TCPRoute,
+        Self::UDPRoute,
+    ];
 
     /// The path of its API group, and its plural name.
     pub fn resource(self) -> (&'static str, &'static str) {
@@ -107,6 +128,14 @@ impl Kind {
                 "clusternetworkpolicies",
             ),
             Self::NodeNetworkPolicy => ("/apis/skep.io/v1alpha1", "nodenetworkpolicies"),
+            Self::MutatingWebhookConfiguration => (ADMISSION, "mutatingwebhookconfigurations"),
+            Self::ValidatingWebhookConfiguration => (ADMISSION, "validatingwebhookconfigurations"),
+            Self::APIService => ("/apis/apiregistration.k8s.io/v1", "apiservices"),
+            Self::CustomResourceDefinition => {
+                ("/apis/apiextensions.k8s.io/v1", "customresourcedefinitions")
+            }
+            Self::TCPRoute => (GATEWAY, "tcproutes"),
+            Self::UDPRoute => (GATEWAY, "udproutes"),
         }
     }
 
@@ -119,6 +148,18 @@ impl Kind {
                 | Self::IngressClass
                 | Self::ClusterNetworkPolicy
                 | Self::NodeNetworkPolicy
+                | Self::MutatingWebhookConfiguration
+                | Self::ValidatingWebhookConfiguration
+                | Self::APIService
+                | Self::CustomResourceDefinition
+        )
+    }
+
+    /// Whether a CRD defines it, so that a cluster may lack it.
+    pub fn is_custom(self) -> bool {
+        matches!(
+            self,
+            Self::ClusterNetworkPolicy | Self::NodeNetworkPolicy | Self::TCPRoute | Self::UDPRoute
         )
     }
 
@@ -148,6 +189,7 @@ impl Cluster {
     pub fn add(&mut self, kind: Kind, page: &str) -> Result<Option<String>> {
         let mut workloads = Vec::<Workload>::new();
         let mut policies = Vec::<&RawValue>::new();
+        let mut callers = Vec::<Caller>::new();
         let next = match kind {
             Kind::Service => decode(page, &mut self.services),
             Kind::EndpointSlice => decode(page, &mut self.slices),
@@ -163,7 +205,15 @@ impl Cluster {
             Kind::NetworkPolicy | Kind::ClusterNetworkPolicy | Kind::NodeNetworkPolicy => {
                 decode(page, &mut policies)
             }
+            Kind::MutatingWebhookConfiguration
+            | Kind::ValidatingWebhookConfiguration
+            | Kind::APIService
+            | Kind::CustomResourceDefinition
+            | Kind::TCPRoute
+            | Kind::UDPRoute => decode(page, &mut callers),
         }?;
+        self.callers
+            .extend(callers.into_iter().map(|caller| (kind, caller)));
         self.templates.extend(
             workloads
                 .into_iter()
@@ -176,7 +226,7 @@ impl Cluster {
         Ok(next)
     }
 
-    /// The kinds that the Ingresses and policies refer to, which should be added too.
+    /// The kinds that matter to the objects so far, which should be added too.
     pub fn referenced(&self) -> Vec<Kind> {
         let kinds = [
             (Kind::IngressClass, !self.ingresses.is_empty()),
@@ -196,8 +246,10 @@ impl Cluster {
                         .any(|it| it.kind != Kind::NetworkPolicy),
             ),
         ];
+        let may_sleep = self.services.iter().any(|it| it.annotation(IDLE).is_some());
         kinds
             .into_iter()
+            .chain(Kind::CALLERS.map(|kind| (kind, may_sleep)))
             .filter_map(|(kind, is_needed)| is_needed.then_some(kind))
             .collect()
     }

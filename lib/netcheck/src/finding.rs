@@ -9,6 +9,9 @@ use crate::object::Meta;
 #[doc(alias = "limit")]
 const FINDING_CHARS_MAX: usize = 600;
 
+/// The reason for a Service that leads to pods which scale to zero, and cannot wake them.
+pub(crate) const CANNOT_WAKE: &str = "ServiceCannotWake";
+
 /// How bad a finding is. The worst sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -46,6 +49,14 @@ pub(crate) struct Problem {
     pub(crate) reason: &'static str,
     pub(crate) cause: String,
     remedy: String,
+}
+
+impl Finding {
+    /// Whether to show it to a user who has not asked for notes. A usual setup in which some
+    /// clients fail is a note that everybody should see.
+    pub fn is_prominent(&self) -> bool {
+        self.severity != Severity::Note || self.reason == CANNOT_WAKE
+    }
 }
 
 impl Severity {

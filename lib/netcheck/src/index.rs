@@ -31,7 +31,7 @@ const OBJECT_FINDINGS_MAX: usize = 16;
 const SETTLE_S: i64 = 30;
 
 /// A namespace, and a label's key and value. An empty key stands for the whole namespace.
-type LabelKey<'a> = (&'a str, &'a str, &'a str);
+pub(crate) type LabelKey<'a> = (&'a str, &'a str, &'a str);
 
 /// The state of one run of the checks.
 pub(crate) struct Index<'a> {
@@ -43,6 +43,8 @@ pub(crate) struct Index<'a> {
     pub(crate) namespaces: BTreeMap<&'a str, &'a Meta>,
     /// Under each of their labels. Templates come last.
     pods: HashMap<LabelKey<'a>, Vec<&'a Pod>>,
+    /// By namespace and name.
+    templates: HashMap<&'a str, HashMap<&'a str, Vec<&'a Pod>>>,
     /// The enforced ones, under the rarest label of their subject.
     policies: HashMap<LabelKey<'a>, Vec<&'a Policy>>,
     /// The account of the namespace that is being checked.
@@ -81,6 +83,7 @@ impl<'a> Index<'a> {
                 .collect(),
             slices: HashMap::new(),
             pods: HashMap::new(),
+            templates: HashMap::new(),
             policies: HashMap::new(),
             account: Account::default(),
             accounts: HashMap::new(),
@@ -105,6 +108,11 @@ impl<'a> Index<'a> {
             for key in keys(&pod.metadata.namespace, Some(&pod.metadata.labels)) {
                 index.pods.entry(key).or_default().push(pod);
             }
+        }
+        for template in &cluster.templates {
+            let meta = &template.metadata;
+            let named = index.templates.entry(&meta.namespace).or_default();
+            named.entry(&meta.name).or_default().push(template);
         }
         for policy in cluster
             .policies
@@ -254,7 +262,15 @@ impl<'a> Index<'a> {
             .collect()
     }
 
-    fn pods_with<'s>(&'s self, key: LabelKey<'s>) -> &'s [&'s Pod] {
+    /// The template of a workload.
+    pub(crate) fn template(&self, kind: Kind, namespace: &str, name: &str) -> Option<&'a Pod> {
+        let named = self.templates.get(namespace)?.get(name)?;
+        let is_of_kind = |pod: &&Pod| pod.template.as_ref().is_some_and(|it| it.kind == kind);
+        named.iter().copied().find(is_of_kind)
+    }
+
+    /// The pods and templates with a label.
+    pub(crate) fn pods_with<'s>(&'s self, key: LabelKey<'s>) -> &'s [&'s Pod] {
         let pods: &HashMap<LabelKey<'s>, Vec<&'s Pod>> = &self.pods;
         pods.get(&key).map(Vec::as_slice).unwrap_or_default()
     }

@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+mod caller;
 mod cluster;
 mod finding;
 mod index;

@@ -25,6 +25,14 @@ pub(crate) struct Meta {
     /// Only those for load balancing.
     #[serde(deserialize_with = "balancing_annotations")]
     pub(crate) annotations: Labels,
+    pub(crate) owner_references: Vec<Owner>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Owner {
+    pub(crate) name: String,
+    pub(crate) controller: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -56,6 +64,8 @@ pub(crate) struct Template {
     pub(crate) kind: Kind,
     /// Whether it is normal for the workload to have no pods.
     pub(crate) is_idle: bool,
+    /// The headless Service of a StatefulSet; otherwise empty.
+    pub(crate) service_name: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -142,6 +152,7 @@ pub(crate) struct Workload {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct WorkloadSpec {
     replicas: Option<i64>,
+    service_name: String,
     template: Pod,
     job_template: Option<Box<Workload>>,
 }
@@ -151,6 +162,7 @@ impl Workload {
         let template = Some(Template {
             kind,
             is_idle: self.spec.replicas.unwrap_or(0) == 0,
+            service_name: self.spec.service_name,
         });
         let Pod { metadata, spec, .. } = self
             .spec

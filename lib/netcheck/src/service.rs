@@ -35,6 +35,7 @@ type Claims<'a> = HashMap<(&'a str, i32, &'a str), &'a Meta>;
 pub(crate) fn check_all<'a>(index: &mut Index<'a>) -> Exposed<'a> {
     let mut exposed = Exposed::new();
     let mut claims = Claims::new();
+    let relations = sleep::Relations::new(index);
     let mut services = Vec::from_iter(&index.cluster.services);
     services.sort_by_key(|&service| &service.metadata.creation_timestamp);
     for service in services {
@@ -62,6 +63,7 @@ pub(crate) fn check_all<'a>(index: &mut Index<'a>) -> Exposed<'a> {
             problems.extend(port_ranges::invalid(service));
             problems.extend(port_ranges::hides_clients(service));
             problems.extend(backup::check(index, service));
+            problems.extend(sleep::check(index, &relations, service));
             problems.extend(load_balancer(index, service));
             problems.extend(unrestricted_family(service));
             problems.extend(conflict(index, service, &mut claims));
@@ -81,8 +83,9 @@ fn backends<'a>(
     if !index.cluster.knows(Kind::Pod, namespace) {
         return Vec::new();
     }
-    if let Some(problem) = sleep::check(index, service, selector) {
-        return vec![problem];
+    let absence = sleep::absence(index, service);
+    if !absence.is_empty() {
+        return absence;
     }
     let selected = index
         .select(namespace, selector)

@@ -58,13 +58,14 @@ impl Objects {
         }
     }
 
-    /// The errors and warnings.
+    /// The findings that are shown by default.
     fn check(&self, scope: Option<&str>, unlisted: &[Kind]) -> Vec<Finding> {
         let mut cluster = Cluster::new(scope);
         for kind in Kind::CHECKED
             .into_iter()
             .chain(Kind::BACKENDS)
             .chain(REFERENCED)
+            .chain(Kind::CALLERS)
             .filter(|it| !unlisted.contains(it))
         {
             let items = self
@@ -82,7 +83,7 @@ impl Objects {
         cluster
             .check(NOW.parse().unwrap())
             .into_iter()
-            .filter(|it| it.severity != Severity::Note)
+            .filter(Finding::is_prominent)
             .collect()
     }
 }
@@ -113,6 +114,15 @@ fn exactly_the_planted_mistakes_are_found_among_ten_thousand_services() {
         missed.is_empty() && findings.is_empty(),
         "missed {missed:?}; unexpected {findings:#?}"
     );
+}
+
+#[test]
+fn ten_thousand_sleeping_services_fit_into_the_budget() {
+    let cases: Value = serde_saphyr::from_str(CASES).unwrap();
+    let mut objects = Objects::with(&cases, &["healthy"]);
+    let names = Vec::from_iter((0..10_000).map(|number| format!("app-{number}")));
+    objects.add(&cases, &cases["healthy"]["asleep"], &names);
+    assert_eq!(objects.check(None, &[]), []);
 }
 
 #[test]

@@ -33,6 +33,17 @@ const DIAGNOSED_SERVICES_MAX: usize = 4;
 /// `service get` and `explain` must also answer while the API server is down.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The findings that do not explain why a Service has no backend.
+const UNRELATED_TO_BACKENDS: [&str; 7] = [
+    "EmptyConnectionsNotAnswered",
+    "IgnoredSourcesHidden",
+    "MeshCannotWake",
+    "NoLoadBalancerAddress",
+    "ReadinessUnknown",
+    "ServiceCannotWake",
+    "ServiceIsBackup",
+];
+
 /// Arguments of `skep net check`.
 #[derive(clap::Args)]
 #[command(after_help = "Examples:
@@ -103,7 +114,7 @@ pub(crate) async fn run(cx: &Context, args: &CheckArgs) -> Result<ExitCode> {
     failures.extend(lister.list(&referenced).await);
     let cluster = lister.cluster.into_inner();
     let mut findings = cluster.check(jiff::Timestamp::now());
-    findings.retain(|finding| finding.severity != Severity::Note || args.notes || target.is_some());
+    findings.retain(|finding| finding.is_prominent() || args.notes || target.is_some());
 
     // Objects without the labels are still needed, as backends and in conflicts.
     let labeled = Lister::new(&client, namespace, cx.selector());
@@ -178,7 +189,7 @@ pub(crate) async fn why_no_backend(client: &Client, namespace: &str, service: &s
     let findings = lister.cluster.into_inner().check(jiff::Timestamp::now());
     let own = findings
         .iter()
-        .filter(|it| it.name == service && it.reason != "NoLoadBalancerAddress");
+        .filter(|it| it.name == service && !UNRELATED_TO_BACKENDS.contains(&it.reason));
     let lines = own
         .map(|it| format!("{}: {}", it.cause, it.remedy))
         .chain(failures.first().map(failure));
@@ -245,8 +256,8 @@ impl<'a> Lister<'a> {
                 .await
                 .context("timed out")?
             {
-                // The policy's CRD is not installed.
-                Err(kube::Error::Api(status)) if status.code == 404 && !kind.is_namespaced() => {
+                // The CRD is not installed.
+                Err(kube::Error::Api(status)) if status.code == 404 && kind.is_custom() => {
                     return Ok(());
                 }
                 page => page?,
@@ -277,7 +288,8 @@ fn service_name(cx: &Context, text: &str) -> Result<(String, String)> {
 /// Returns whether more is missing than what the role `view` in a namespace cannot read.
 fn warn(failures: &Failures, is_one_namespace: bool) -> bool {
     let (expected, others): (Vec<_>, Vec<_>) = failures.iter().partition(|(kind, error)| {
-        is_one_namespace && is_forbidden(error) && (!kind.is_namespaced() || *kind == Kind::Secret)
+        let is_hidden = !kind.is_namespaced() || kind.is_custom() || *kind == Kind::Secret;
+        is_one_namespace && is_forbidden(error) && is_hidden
     });
     if !expected.is_empty() {
         let kinds = Vec::from_iter(expected.iter().map(|(kind, _)| kind.resource().1));

@@ -2,7 +2,6 @@
 
 use k8s_openapi::api::core::v1::ServicePort;
 use skep_balancing::BACKUP;
-use skep_balancing::sleep::IDLE;
 
 use crate::Severity::Warning;
 use crate::finding::Problem;
@@ -32,12 +31,6 @@ pub(super) fn check(index: &Index<'_>, service: &Service) -> Option<Problem> {
         .any(|it| it.is_headless() || it.spec.type_.as_deref() == Some("ExternalName"))
     {
         return unusable("is not used", "give both Services a cluster IP");
-    }
-    if backup.annotation(IDLE).is_some() {
-        return unusable(
-            "scales to zero, and this Service does not wake it",
-            "remove the backup's idle time",
-        );
     }
     let ports = service
         .ports()

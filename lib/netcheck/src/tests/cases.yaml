@@ -30,8 +30,13 @@ base:
   NetworkPolicy: {metadata: *meta, spec: {podSelector: &own {matchLabels: {app: NAME}}, policyTypes: [Ingress]}}
   ClusterNetworkPolicy: {metadata: {name: NAME}, spec: {tier: Admin, priority: 1, subject: {pods: {namespaceSelector: {}, podSelector: *own}}}}
   NodeNetworkPolicy: {metadata: {name: NAME}, spec: {tier: Admin, priority: 1, subject: {nodes: {matchLabels: {role: edge}}}}}
+  MutatingWebhookConfiguration: {metadata: {name: NAME}, webhooks: [{clientConfig: {url: "https://example.com"}}, &hook {clientConfig: &called {service: {namespace: shop, name: NAME}}}]}
+  APIService: {metadata: {name: NAME}, spec: *called}
+  CustomResourceDefinition: {metadata: {name: NAME}, spec: {conversion: {webhook: *hook}}}
+  TCPRoute: {metadata: *meta, spec: {rules: [{backendRefs: [{name: NAME, port: 80}]}]}}
 
 healthy:
+  webhook: {MutatingWebhookConfiguration: {}, TCPRoute: {}}
   public: {Service: {spec: {type: LoadBalancer, externalIPs: [192.0.2.1], clusterIPs: [10.96.0.7]}}, Ingress: {spec: {tls: [{secretName: tls}]}}}
   canary:
     Ingress: {metadata: {annotations: {nginx.ingress.kubernetes.io/canary: "true"}}, spec: {rules: [{host: public.test, http: *http}]}}
@@ -40,9 +45,17 @@ healthy:
   idle-member: {Pod: null, StatefulSet: {}, Service: {spec: {selector: {statefulset.kubernetes.io/pod-name: NAME-0}}}}
   asleep:
     Pod: null
-    Deployment: {spec: {replicas: 0}}
+    Deployment: &sleeper
+      spec: {replicas: 0, template: {spec: &probed {containers: [{name: main, ports: [{name: http, containerPort: 8080}], readinessProbe: {}}]}}}
     Service: &asleep
-      status: {conditions: [{type: Asleep, status: "True", reason: Asleep, message: deployments.apps/NAME, lastTransitionTime: "2026-01-01T11:00:00Z"}]}
+      metadata: &sleeps {annotations: &idle {service.skep.io/idle-seconds: "60", service.skep.io/scale-target: deployment/NAME}}
+      status: &slept {conditions: [{type: Asleep, status: "True", reason: Asleep, message: deployments.apps/NAME, lastTransitionTime: "2026-01-01T11:00:00Z"}]}
+  awake:
+    Pod: &owned {metadata: {labels: {pod-template-hash: x7}, ownerReferences: [{name: NAME-x7, controller: true}]}}
+    Deployment: *sleeper
+    Service: &awake
+      metadata: {annotations: {<<: *idle, service.skep.io/ignored-ports: "9090", service.skep.io/ignored-sources: 0.0.0.0/1}}
+      status: {conditions: [{type: Asleep, status: "False", reason: Awake, message: deployments.apps/NAME, lastTransitionTime: "2026-01-01T11:00:00Z"}]}
   media:
     Service: &media {metadata: {annotations: {service.skep.io/port-ranges: 80=9000-9999}}}
     NetworkPolicy: {spec: {ingress: [{ports: [{port: 8080}, {port: 9000, endPort: 9999}]}]}}
@@ -83,6 +96,99 @@ healthy:
 
 mistakes:
   wrong-target: {Service: *asleep, StatefulSet: {}, expect: {Error Service ScaleTargetMismatch: deployments.apps/wrong-target}}
+  sleep-invalid:
+    Pod: null
+    Deployment: *sleeper
+    Service: {metadata: {annotations: {<<: *idle, service.skep.io/wake-timeout-seconds: "600"}}, status: *slept}
+    expect: {Error Service InvalidScaleToZero: from 1 to 120}
+  sleep-inactive:
+    Pod: null
+    Deployment: *sleeper
+    Service: {metadata: *sleeps}
+    expect: {Warning Service ScaleToZeroInactive: no condition Asleep}
+  sleep-stranger:
+    Pod: {}
+    Deployment: *sleeper
+    Service: *awake
+    expect: {Warning Service ScaleTargetMismatch: also selects pod sleep-stranger}
+  sleep-shared:
+    Pod: null
+    Deployment: *sleeper
+    CronJob: {}
+    Service: *asleep
+    expect: {Warning Service ScaleTargetMismatch: while CronJob sleep-shared has pods}
+  sleep-partial:
+    Pod: {metadata: {ownerReferences: [{name: NAME, controller: true}]}}
+    StatefulSet: *sleeper
+    Service: {metadata: {annotations: {service.skep.io/idle-seconds: "60", service.skep.io/scale-target: statefulset/NAME}}, spec: {selector: {statefulset.kubernetes.io/pod-name: NAME-0}}, status: {conditions: [{type: Asleep, status: "False", reason: Awake, message: statefulsets.apps/NAME, lastTransitionTime: "2026-01-01T11:00:00Z"}]}}
+    expect: {Warning Service ScaleTargetMismatch: no Service that names it selects pod}
+  sleep-backup:
+    Pod: null
+    Deployment: *sleeper
+    Service: *asleep
+    expect: {Warning Service ServiceIsBackup: backup of Service sleep-primary}
+  sleep-primary: {Service: {metadata: {annotations: {service.skep.io/backup: sleep-backup}}}, expect: {}}
+  sleep-unprobed:
+    Pod: null
+    Deployment: {spec: {replicas: 0, template: {spec: {containers: [{name: main}]}}}}
+    Service: *asleep
+    expect: {Warning Service ReadinessUnknown: container main of Deployment}
+  sleep-unready:
+    Pod: null
+    Deployment: *sleeper
+    Service: {metadata: *sleeps, spec: {publishNotReadyAddresses: true}, status: *slept}
+    expect: {Warning Service ReadinessUnknown: remove publishNotReadyAddresses}
+  sleep-late:
+    Pod: null
+    Deployment: {spec: {replicas: 0, template: {spec: {containers: [{name: main, startupProbe: {initialDelaySeconds: 90}}]}}}}
+    Service: *asleep
+    expect: {Warning Service WakeTimeoutTooShort: begins after 90s}
+  sleep-twin:
+    Pod: null
+    Deployment: *sleeper
+    Service: *asleep
+    expect: {Warning Service ServiceCannotWake: Service sleep-plain keeps}
+  sleep-plain: {Pod: null, Service: {spec: {selector: {app: sleep-twin}}}, expect: {}}
+  sleep-set:
+    Pod: null
+    StatefulSet: {spec: {serviceName: sleep-peers, template: {spec: *probed}}}
+    Service: {metadata: {annotations: {service.skep.io/idle-seconds: "60", service.skep.io/scale-target: statefulset/NAME}}, status: {conditions: [{type: Asleep, status: "True", reason: Asleep, message: statefulsets.apps/NAME, lastTransitionTime: "2026-01-01T11:00:00Z"}]}}
+    expect: {Note Service ServiceCannotWake: headless Service sleep-peers}
+  sleep-peers: {Pod: null, Service: {spec: {clusterIP: None, selector: {app: sleep-set}}}, expect: {}}
+  sleep-mesh:
+    Pod: null
+    Deployment: {spec: {replicas: 0, template: {metadata: {labels: {sidecar.istio.io/inject: "true"}}, spec: *probed}}}
+    Service: *asleep
+    expect: {Warning Service MeshCannotWake: sidecars}
+  sleep-webhook: {Pod: null, Deployment: *sleeper, Service: *asleep, MutatingWebhookConfiguration: {}, expect: {Warning Service CallerCannotWake: MutatingWebhookConfiguration}}
+  sleep-api: {Pod: null, Deployment: *sleeper, Service: *asleep, APIService: {}, expect: {Warning Service CallerCannotWake: APIService sleep-api}}
+  sleep-converter: {Pod: null, Deployment: *sleeper, Service: *asleep, CustomResourceDefinition: {}, expect: {Warning Service CallerCannotWake: CustomResourceDefinition}}
+  sleep-route: {Pod: null, Deployment: *sleeper, Service: *asleep, TCPRoute: {}, expect: {Warning Service CallerCannotWake: TCPRoute sleep-route}}
+  sleep-ports:
+    Pod: null
+    Deployment: *sleeper
+    Service: {metadata: {annotations: {<<: *idle, service.skep.io/ignored-ports: 8000-8999}}, spec: {ports: [{port: 80, targetPort: http}]}, status: *slept}
+    expect: {Error Service AllTrafficIgnored: every target port}
+  sleep-sources:
+    Pod: null
+    Deployment: *sleeper
+    Service: {metadata: {annotations: {<<: *idle, service.skep.io/ignored-sources: "0.0.0.0/1,128.0.0.0/1"}}, status: *slept}
+    expect: {Error Service AllTrafficIgnored: every client}
+  sleep-snat:
+    Pod: null
+    Deployment: *sleeper
+    Service: {metadata: {annotations: {<<: *idle, service.skep.io/ignored-sources: 192.0.2.1}}, spec: {type: NodePort}, status: *slept}
+    expect: {Warning Service IgnoredSourcesHidden: dsr}
+  sleep-answer:
+    Pod: null
+    Deployment: *sleeper
+    Service: {metadata: {annotations: {<<: *idle, service.skep.io/empty-connections: answer}}, status: *slept}
+    expect: {Warning Service EmptyConnectionsNotAnswered: no effect}
+  sleep-named:
+    Pod: null
+    Deployment: *sleeper
+    Service: {metadata: *sleeps, spec: {ports: [{port: 80, targetPort: web}]}, status: *slept}
+    expect: {Error Service NamedPortNotFound: Deployment sleep-named}
   typo:
     Service: {spec: {selector: {app: tpyo}}}
     EndpointSlice: null
