@@ -1,6 +1,7 @@
 //! The rows that nodes report, by subject. Each module says how its rows are merged across nodes,
 //! which of them match the argument of `get`, and what their columns are.
 
+pub(super) mod activity;
 pub(super) mod conntrack;
 pub(super) mod ebpf;
 pub(super) mod endpoint;

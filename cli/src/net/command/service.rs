@@ -1,5 +1,7 @@
 //! `skep net service`: frontends, stats, Maglev tables, session affinity and history.
 
+mod activity;
+
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -65,7 +67,12 @@ pub(crate) async fn run(cx: &Context, verb: &Service) -> Result<ExitCode> {
                 }
             };
             let found = cx.collect(read).await?;
-            let code = show_found(cx, "service", Some(target), &found, service_details)?;
+            let reports = Box::pin(activity::observe(cx, &found.rows)).await;
+            let code = if reports.is_empty() {
+                show_found(cx, "service", Some(target), &found, service_details)?
+            } else {
+                activity::show(cx, &found, &reports)?
+            };
             if found.rows.is_empty() {
                 eprintln!(
                     "skep: check the namespace (-n); headless and ExternalName Services exist only in DNS"

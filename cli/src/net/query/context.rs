@@ -542,7 +542,8 @@ impl Context {
 /// Rows that are ready to be printed.
 pub(crate) struct Rows<T> {
     pub(crate) rows: Vec<T>,
-    merged: Option<Merged>,
+    /// The same rows with their nodes, if the cluster was asked.
+    pub(crate) merged: Option<Merged>,
 }
 
 /// Asks several nodes at a time, and yields their answers as they arrive.
