@@ -44,6 +44,13 @@ network:
   cniBinDir: /opt/cni/bin
   cniConfDir: /etc/cni/net.d
 
+# For all modes but observe.
+scaleToZero:
+  # The existing namespaces in which annotated Services scale their workloads to zero. The controller may scale only there.
+  namespaces: []
+  # The custom resources that it may scale besides Deployments and StatefulSets, as RESOURCE.GROUP. Each needs the subresource scale.
+  extraResources: []
+
 # The port for the kubelet's probes and for /metrics, on each node's 127.0.0.1.
 probePort: 10267
 

@@ -62,6 +62,10 @@ else
     refused "its own heartbeat" lease "heartbeat.skep.io.$other" "$own"
     refused "its own heartbeat" stolen -n kube-node-lease delete --dry-run=server lease "$other"
 fi
+activity="annotations: {service.skep.io/activity: '{}'}"
+lease "activity.skep.io.$own" "$own" "$activity"
+refused "its own heartbeat" lease "activity.skep.io.$other" "$own" "$activity"
+refused "report must have only" lease "activity.skep.io.$own" "$own"
 
 job() { kubectl --as system:serviceaccount:kube-system:skep-network-uninstall -n kube-system --dry-run=server "$@"; }
 kubectl create clusterrolebinding uninstall-test --clusterrole cluster-admin --serviceaccount kube-system:skep-network-uninstall

@@ -69,6 +69,9 @@ pub(crate) fn test_chart() -> Result<()> {
         ("hosts.sh", "vxlan", "iptables"),
         ("chained.sh", "vxlan", "iptables"),
         ("network.sh", "none", "none"),
+        // The modes service-proxy and chained, and then the mode network.
+        ("scale-to-zero.sh", "vxlan", "iptables"),
+        ("scale-to-zero.sh", "none", "none"),
     ];
     for (file, cni, kube_proxy) in runs {
         start(

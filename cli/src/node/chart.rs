@@ -1,5 +1,8 @@
-//! The chart's pre-delete hook. It returns the nodes to kube-proxy, and then has each pod of the
-//! DaemonSet clean its node (ADR 348). It can be repeated after a failure.
+//! The chart's pre-delete hook. It wakes the workloads that sleep, returns the nodes to kube-proxy,
+//! and then has each pod of the DaemonSet clean its node (ADR 348). It can be repeated after a
+//! failure.
+
+mod suspension;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,6 +15,7 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::{Value, json};
 use skep_netmodel::election::{ADDRESS_PREFIX, HEARTBEAT_PREFIX};
+use skep_netmodel::sleep::report::LEASE_PREFIX;
 use skep_noded::{
     Handover, NETWORK_READY_REASON, PROXY_CONDITION, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve,
 };
@@ -21,10 +25,43 @@ pub(super) const REMOVE: &str = "SKEP_REMOVE";
 const DAEMON_SET: &str = "skep-network";
 /// The time for pods of kube-proxy or Skep to start on all nodes.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long scale to zero is suspended, besides the drain. It covers the Job's other waits, and
+/// Helm's removal of the controller.
+const SUSPENSION: Duration = Duration::from_mins(15);
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// `handover` is `None` for the mode network.
 pub(super) async fn uninstall(client: Client, handover: Option<Handover>) -> Result<()> {
+    // This comes first, so that a refusal wakes no workload.
+    ensure!(
+        handover.is_none_or(|it| it.serve != Serve::Always),
+        "refusing to uninstall: Skep is the only proxy: run helm rollback, install kube-proxy, and set mode=observe"
+    );
+
+    let drain_timeout = handover.map_or(Duration::ZERO, |it| it.drain_timeout);
+    if !suspension::begin(&client, drain_timeout.saturating_add(SUSPENSION)).await? {
+        return remove(client, handover).await;
+    }
+
+    let removed = async {
+        let remaining = async || suspension::remaining(&client).await;
+        wait(
+            "Services that scale to zero to wake",
+            START_TIMEOUT,
+            remaining,
+        )
+        .await
+        .context("refusing to uninstall")?;
+        remove(client.clone(), handover).await
+    };
+    let removed = removed.await;
+    if removed.is_err() {
+        suspension::end(&client).await;
+    }
+    removed
+}
+
+async fn remove(client: Client, handover: Option<Handover>) -> Result<()> {
     let nodes = Api::<Node>::all(client.clone());
     if let Some(handover) = handover {
         hand_back(&nodes, handover)
@@ -62,10 +99,6 @@ pub(super) async fn uninstall(client: Client, handover: Option<Handover>) -> Res
 }
 
 async fn hand_back(nodes: &Api<Node>, handover: Handover) -> Result<()> {
-    ensure!(
-        handover.serve != Serve::Always,
-        "Skep is the only proxy: run helm rollback, install kube-proxy, and set mode=observe"
-    );
     let in_state = async |states: &[ProxyState]| {
         let reason = |node: &Node| condition(node, PROXY_CONDITION)?.reason.clone();
         let is_in = |node: &&Node| {
@@ -209,7 +242,8 @@ async fn delete_leases(client: Client) -> Result<()> {
         .iter()
         .map(|it| it.name_any())
     {
-        if name.starts_with(ADDRESS_PREFIX) || name.starts_with(HEARTBEAT_PREFIX) {
+        let prefixes = [ADDRESS_PREFIX, HEARTBEAT_PREFIX, LEASE_PREFIX];
+        if prefixes.iter().any(|prefix| name.starts_with(prefix)) {
             leases
                 .delete(&name, &DeleteParams::default())
                 .await
@@ -219,7 +253,7 @@ async fn delete_leases(client: Client) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `pending` returns no nodes.
+/// Waits until `pending` returns no names.
 async fn wait(
     what: &str,
     timeout: Duration,
@@ -229,11 +263,11 @@ async fn wait(
     let began = Instant::now();
     loop {
         let why = match pending().await {
-            Ok(nodes) if nodes.is_empty() => return Ok(()),
-            Ok(nodes) => format!(
-                "{} nodes remain, such as {}",
-                nodes.len(),
-                String::from_iter(nodes.first().cloned())
+            Ok(names) if names.is_empty() => return Ok(()),
+            Ok(names) => format!(
+                "{} remain, such as {}",
+                names.len(),
+                String::from_iter(names.first().cloned())
             ),
             Err(error) => crate::describe(&error),
         };

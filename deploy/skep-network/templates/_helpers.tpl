@@ -10,3 +10,8 @@
 {{- define "skep.trustedNodes" -}}
 {{ toJson (merge (dict) (.Values.trustedNodeSelector | default dict) .Values.nodeSelector) }}
 {{- end }}
+
+{{- /* The namespaces that scale to zero, with commas. A release that reuses older values has no `scaleToZero`. */}}
+{{- define "skep.sleepingNamespaces" -}}
+{{ join "," (.Values.scaleToZero).namespaces }}
+{{- end }}

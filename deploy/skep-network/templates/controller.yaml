@@ -1,8 +1,9 @@
 {{- $network := eq .Values.mode "network" }}
+{{- $sleeping := include "skep.sleepingNamespaces" . }}
 {{- /* After an upgrade to the mode observe, nodes may still have to return to kube-proxy. */}}
 {{- if or (ne .Values.mode "observe") .Release.IsUpgrade }}
 # In the mode network, creates the CRDs, and assigns the addresses of LoadBalancerIPPools. Otherwise, returns the nodes whose daemon is
-# away to kube-proxy. In the mode chained, it also creates the CRD of ClusterNetworkPolicy.
+# away to kube-proxy. In the mode chained, it also creates the CRD of ClusterNetworkPolicy. It scales to zero in all three.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -65,6 +66,9 @@ spec:
             - --takeover={{ .Values.takeover }}
             - --claim-timeout={{ .Values.claimTimeout | default "1m" }}
             {{- end }}
+            {{- with $sleeping }}
+            - --scale-to-zero-namespaces={{ . }}
+            {{- end }}
           env:
             - name: POD_NAME
               valueFrom:
@@ -126,10 +130,24 @@ rules:
     resources: [customresourcedefinitions]
     resourceNames: [clusternetworkpolicies.policy.networking.k8s.io, nodenetworkpolicies.skep.io]
     verbs: [get, patch]
+  {{- end }}
+  {{- if or $network $sleeping }}
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     resourceNames: [skep-network-controller]
     verbs: [get, list, watch, update]
+  {{- end }}
+  {{- if $sleeping }}
+  - {apiGroups: [""], resources: [services, pods, nodes], verbs: [list, watch]}
+  - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
+  - {apiGroups: [apps], resources: [deployments, statefulsets], verbs: [list, watch]}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [list, watch]}
+  {{- if ne .Values.mode "service-proxy" }}
+  # A client that the policies deny wakes nothing.
+  - {apiGroups: [""], resources: [namespaces], verbs: [list, watch]}
+  - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
+  - {apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch]}
+  {{- end }}
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -145,7 +163,7 @@ subjects:
     name: skep-network-controller
     namespace: {{ .Release.Namespace }}
 {{- end }}
-{{- if $network }}
+{{- if or $network $sleeping }}
 ---
 # In the chart, so that the controller may create no Lease, and none is left behind.
 apiVersion: coordination.k8s.io/v1

@@ -1,4 +1,4 @@
-# The Leases with which nodes elect the announcer of an address, or renew their claim to serve.
+# The Leases with which nodes elect the announcer of an address, renew their claim to serve, or report the use of Services.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

@@ -20,6 +20,10 @@ spec:
   variables:
     - name: node
       expression: request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([''])[0]
+  {{- if eq $resource "leases" }}
+    - name: isReport
+      expression: request.name == 'activity.skep.io.' + variables.node
+  {{- end }}
   {{- if eq $resource "nodes" }}
   matchConstraints:
     resourceRules:
@@ -54,9 +58,9 @@ spec:
   validations:
     # Any node takes over the Lease of an address whose holder has failed.
     - expression: >-
-        variables.node != '' && (request.name == 'heartbeat.skep.io.' + variables.node ||
+        variables.node != '' && (request.name == 'heartbeat.skep.io.' + variables.node || variables.isReport ||
         {{ eq $.Values.mode "network" }} && request.name.startsWith('address.skep.io.'))
-      message: a daemon may only write its own heartbeat, and the Leases of addresses
+      message: a daemon may only write its own heartbeat and report, and the Leases of addresses
     - expression: >-
         request.operation == 'DELETE' ||
         object.spec.?holderIdentity.orValue('') == variables.node && !has(object.metadata.finalizers)
@@ -67,9 +71,14 @@ spec:
         object.metadata.?ownerReferences.orValue([]).map(it, [it.apiVersion, it.kind, it.name]) ==
         [['v1', 'Node', variables.node]]
       message: a daemon's Lease must have its own Node as the only owner
+    - expression: >-
+        request.operation == 'DELETE' || !variables.isReport ||
+        size(object.metadata.?labels.orValue({})) == 0 && dyn(object.spec).all(key, key == 'holderIdentity') &&
+        object.metadata.?annotations.orValue({}).map(key, key) == ['service.skep.io/activity']
+      message: a daemon's report must have only a holder and the annotation service.skep.io/activity
     {{- if eq $.Values.mode "network" }}
     - expression: >-
-        request.operation == 'DELETE' ||
+        request.operation == 'DELETE' || variables.isReport ||
         object.metadata.?labels.orValue({}) == {'skep.io/address-election': ''} &&
         object.metadata.?annotations.orValue({}).map(key, key) == ['skep.io/via'] &&
         size(object.metadata.annotations['skep.io/via']) <= 80

@@ -19,8 +19,14 @@ spec:
   validations:
     - expression: >-
         request.resource.resource != 'leases' || request.operation == 'DELETE' &&
-        (request.name.startsWith('address.skep.io.') || request.name.startsWith('heartbeat.skep.io.'))
-      message: the uninstall Job may only delete Skep's Leases
+        ['address', 'heartbeat', 'activity'].exists(kind, request.name.startsWith(kind + '.skep.io.')) ||
+        request.operation == 'UPDATE' && request.name == 'scale-to-zero.skep.io'
+      message: the uninstall Job may only delete Skep's Leases, and suspend scale to zero
+    - expression: >-
+        request.resource.resource != 'leases' || request.operation != 'UPDATE' ||
+        [variables.pair.map(it, it.metadata)].all(pair, pair.all(side, side.all(key,
+        key == 'managedFields' || key in pair[0] && key in pair[1] && pair[0][key] == pair[1][key])))
+      message: the uninstall Job may not change a Lease's metadata
     {{- $wireguard := list "network.skep.io/wireguard-key-0" "network.skep.io/wireguard-key-1" "network.skep.io/wireguard-rotate" }}
     {{- range $resource, $fields := dict
       "nodes" (dict

@@ -19,6 +19,9 @@ metadata:
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [list, patch]}
   - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
+  {{- if include "skep.sleepingNamespaces" . }}
+  - {apiGroups: [""], resources: [services], verbs: [list]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

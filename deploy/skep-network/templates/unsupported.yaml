@@ -56,8 +56,10 @@ spec:
         !['controller', 'controllerName'].exists(field, field in variables.spec && variables.spec[field].startsWith('skep.io/')) &&
         !(has(object.metadata.annotations) && object.metadata.annotations.exists(key, key.startsWith('ingress.skep.io/')))
       message: Skep's ingress proxy runs only on Skep's own nodes; use another ingress controller
-    - expression: "!has(object.metadata.annotations) || !('service.skep.io/idle-seconds' in object.metadata.annotations)"
-      message: service.skep.io/idle-seconds has no effect without Skep's server; the workload is neither scaled to zero nor woken
+    - expression: >-
+        !('service.skep.io/idle-seconds' in object.metadata.?annotations.orValue({})) ||
+        request.namespace in {{ include "skep.sleepingNamespaces" . | splitList "," | toJson }}
+      message: this namespace is not in the chart's scaleToZero.namespaces, so the workload is neither scaled to zero nor woken
     {{- if ne .Values.mode "network" }}
     - expression: "!has(variables.spec.loadBalancerClass) || variables.spec.loadBalancerClass != 'skep.io/load-balancer'"
       message: Skep assigns load balancer addresses only in the mode network

@@ -146,8 +146,8 @@ impl Findings {
                 );
             } else if sleep::ANNOTATIONS.contains(&key.as_str()) {
                 warn(
-                    "NotSupported",
-                    &format!("{key} has no effect without Skep's server"),
+                    "ScaleToZero",
+                    &format!("{key} applies only in the chart's scaleToZero.namespaces"),
                 );
             } else if key.starts_with("service.skep.io/") {
                 warn(
