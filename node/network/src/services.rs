@@ -137,7 +137,9 @@ impl ServiceLoop {
 
         while let Some(batch) = inputs.next_until(due.take(), &stop).await {
             let arrived = Instant::now();
-            batch.iter().for_each(|input| sleepers.observe(input));
+            for input in &batch {
+                sleepers.observe(input, tracker.model());
+            }
             // An object is quarantined if the model panics while its guard is alive.
             tracker.handle_all(batch, |input| match input {
                 Input::Service(event) => {
@@ -151,9 +153,7 @@ impl ServiceLoop {
 
             // Before the write, after which packets may wait for these Services.
             if tracker.is_complete() {
-                sleepers.publish(&tables.sleepers, tables.datapath(), |it| {
-                    tracker.pods_of(it)
-                });
+                sleepers.publish(&tables.sleepers, tables.datapath(), tracker.model());
             }
             if !inputs.is_waiting() {
                 match write_round(&mut tracker, &tables, &mut growth, &timing, arrived) {

@@ -82,7 +82,7 @@ impl fmt::Display for PodUse {
                 write!(f, ": used by {path} since {since} ago, last {idle} ago")
             }
             "connection" => write!(f, ": open connection from {path}, silent for {idle}"),
-            "new" => write!(f, ": no use, but measured for only {idle}"),
+            "new" => write!(f, ": no data since the measurement began {idle} ago"),
             // A node may find a silent connection only during the next drain.
             "idle" => write!(f, ": no data for {idle}"),
             "unmeasured" => write!(f, ": not measured: {}", row.error),

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt as _;
+use skep_balancing::sleep::BEFORE_SLEEP;
 
 use super::annotations::revision;
 use super::replica_sets::{ReplicaSets, SetIndex, Step};
@@ -127,6 +129,9 @@ pub(crate) fn plan_cleanup(sets: &mut ReplicaSets<'_>) {
     let Some(limit) = sets.settings.revision_history_limit else {
         return;
     };
+    // Scale to zero may need the last release as a fallback (ADR 410).
+    let has_slept = sets.deployment.annotations().contains_key(BEFORE_SLEEP);
+    let limit = limit.max(has_slept.into());
     let mut alive: Vec<_> = sets
         .old
         .iter()

@@ -26,6 +26,8 @@ pub(super) struct Member {
     pub(super) has_pods: bool,
     /// When the last of its pods became ready. `None` if one is not ready.
     pub(super) ready_since: Option<Timestamp>,
+    /// When its endpoints last changed. A pod that has left may have been in use until then.
+    pub(super) changed_at: Option<Timestamp>,
     /// The names and the nodes of its pods that are not terminating.
     pub(super) pods: BTreeSet<String>,
     pub(super) nodes: BTreeSet<String>,
@@ -38,6 +40,7 @@ impl Member {
     pub(super) fn of(
         service: Arc<Service>,
         slices: &[Arc<EndpointSlice>],
+        changed_at: Option<Timestamp>,
         all_pods: &Objects<Pod>,
     ) -> Option<Self> {
         let state = State::of(&service)?;
@@ -66,6 +69,7 @@ impl Member {
             has_ready,
             has_pods,
             ready_since,
+            changed_at,
         })
     }
 
@@ -83,10 +87,10 @@ impl Member {
         spec.is_some_and(|it| it.publish_not_ready_addresses == Some(true))
     }
 
-    /// No client could use the workload before it was ready.
+    /// The earliest start of its idle time. No client could use the workload before it was ready.
     pub(super) fn usable_since(&self) -> Timestamp {
-        let since = self.state.since;
-        self.ready_since.map_or(since, |ready| ready.max(since))
+        let events = self.ready_since.into_iter().chain(self.changed_at);
+        events.fold(self.state.since, Timestamp::max)
     }
 
     pub(super) fn idle_s(&self) -> i64 {

@@ -26,6 +26,8 @@ const STOP_TIMEOUT_S: i64 = 10;
 /// A workload may be created this many seconds after its Service without a warning.
 const MISSING_GRACE_S: i64 = 10;
 const RETRY_MAX_S: i64 = 300;
+/// Whoever restores the replicas within this many seconds is probably a controller.
+const RESTORED_WITHIN_S: i64 = 30;
 
 pub(super) struct Observed {
     /// Not empty.
@@ -101,6 +103,17 @@ impl Observed {
         self.members.iter().any(Member::is_paused)
     }
 
+    /// Whether the workload was just scaled to zero, and nothing here would wake it.
+    fn was_just_scaled_to_zero(&self) -> bool {
+        let is_recent = |it: &Member| {
+            (it.is_settled_in(Phase::Draining) || it.is_settled_in(Phase::Asleep))
+                && self.age_s(it.state.since) < RESTORED_WITHIN_S
+        };
+        self.release.before.is_some()
+            && !self.release.is_new()
+            && self.members.iter().all(is_recent)
+    }
+
     /// The replicas from before the sleep. A Service that was created meanwhile does not know them.
     fn former_replicas(&self) -> i32 {
         let recorded = self.release.before.as_ref().map_or(0, |it| it.replicas);
@@ -149,6 +162,7 @@ pub(super) fn plan(observed: &Observed) -> Plan {
         Err(error) => plan_unreadable(observed, error, same),
         Ok(replicas) if observed.is_paused() => plan_paused(observed, *replicas),
         Ok(..=0) => plan_at_zero(observed, same),
+        Ok(_) if observed.was_just_scaled_to_zero() => plan_restored(observed, same),
         Ok(replicas) if observed.all_in(Phase::Awake) => plan_awake(observed, *replicas, same),
         Ok(replicas) if observed.all_in(Phase::Draining) => {
             plan_draining(observed, *replicas, same)
@@ -179,11 +193,12 @@ fn plan_release(observed: &Observed, replicas: i32, plan: Plan) -> Plan {
             ..plan
         };
     }
-    if replicas > 0 && (!release.is_new() || members().any(|it| it.has_ready)) {
+    let works = members().any(|it| it.has_ready) && !release.is_unproven;
+    if replicas > 0 && (!release.is_new() || works) {
         return plan;
     }
 
-    // The new release runs alone until a client waits, or until it has missed the wake timeout.
+    // The new release runs alone until a client waits, or until connections no longer would.
     let is_needed = members().any(|it| it.state.wake_requested.is_some())
         || plan
             .warnings
@@ -359,6 +374,14 @@ fn plan_at_zero(observed: &Observed, mut plan: Plan) -> Plan {
         again_in_s: patience_s.into_iter().chain(obstacle_in_s).min(),
         ..plan
     }
+}
+
+fn plan_restored(observed: &Observed, same: Plan) -> Plan {
+    let message = "The workload was scaled up again at once. If an operator or a GitOps tool sets \
+                   its replicas, name the operator's resource as the scale target, or make the \
+                   tool ignore them";
+    let warnings = observed.warn_all("ReplicasRestored", message);
+    plan_waking(observed, Plan { warnings, ..same })
 }
 
 /// The workload has replicas, whoever gave it them.

@@ -18,11 +18,11 @@ use crate::objects::{ObjectKey, Objects, name, namespace};
 pub(super) struct Reports(Arc<Mutex<HashMap<String, Report>>>);
 
 impl Reports {
-    /// Follows the Leases. `on_activity` gets each Service about which a node says something else,
-    /// and `on_wake` each new request.
+    /// Follows the Leases. `on_activity` gets a node and each Service about which it says
+    /// something else, and `on_wake` each new request.
     pub(super) fn follow(
         leases: &Objects<Lease>,
-        on_activity: impl Fn(ObjectKey) + Send + Sync + 'static,
+        on_activity: impl Fn(&str, ObjectKey) + Send + Sync + 'static,
         on_wake: impl Fn(ObjectKey, &Wake) + Send + Sync + 'static,
     ) -> Self {
         let reports = Self::default();
@@ -38,7 +38,7 @@ impl Reports {
             for (service, _) in
                 changed(&old.services, &new.services).chain(changed(&new.services, &old.services))
             {
-                on_activity(service);
+                on_activity(node, service);
             }
             for (service, wake) in changed(&old.wakes, &new.wakes) {
                 on_wake(service, wake);

@@ -1,14 +1,17 @@
 //! The controller. Its keys are workloads, with a scale target as their name.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodTemplateSpec, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt as _;
+use parking_lot::Mutex;
 use skep_balancing::BACKUP;
 use skep_balancing::sleep::{Phase, State, Target};
 use skep_informer::{Index, Recorder, reference};
@@ -42,13 +45,15 @@ pub(crate) async fn run(context: Context, addon: Option<ScaleToZeroAddon>) {
 
     let triggers = Triggers {
         services: services.clone(),
+        slices: endpointslice::by_service(&slices),
+        changes: Changes::default(),
         queue: queue.clone(),
     };
     let reported = triggers.clone();
     let waker = addon.clone();
     let reports = Reports::follow(
         &leases,
-        move |service| reported.add(&service, "Lease"),
+        move |node, service| reported.add_reported(node, &service),
         move |service, wake| waker.iter().for_each(|it| it.request(&service, wake)),
     );
 
@@ -61,7 +66,8 @@ pub(crate) async fn run(context: Context, addon: Option<ScaleToZeroAddon>) {
         by_backup: services.informer().index("backup", |it| {
             backup_key(it).iter().map(ToString::to_string).collect()
         }),
-        slices: endpointslice::by_service(&slices),
+        slices: triggers.slices.clone(),
+        changes: Arc::clone(&triggers.changes),
         services: services.clone(),
         deployments: Objects::namespaced(&context.informers),
         stateful_sets: Objects::namespaced(&context.informers),
@@ -97,6 +103,9 @@ pub(crate) async fn run(context: Context, addon: Option<ScaleToZeroAddon>) {
     tokio::join!(context.run_with(controller, queue, options), admission);
 }
 
+/// When the endpoints of each Service that scales to zero last changed.
+type Changes = Arc<Mutex<HashMap<ObjectKey, Timestamp>>>;
+
 struct Controller {
     services: Objects<Service>,
     deployments: Objects<Deployment>,
@@ -105,6 +114,7 @@ struct Controller {
     by_workload: Index<Service>,
     by_backup: Index<Service>,
     slices: Index<EndpointSlice>,
+    changes: Changes,
     workloads: Workloads,
     reports: Reports,
     addon: Option<Addon>,
@@ -116,6 +126,8 @@ struct Controller {
 #[derive(Clone)]
 struct Triggers {
     services: Objects<Service>,
+    slices: Index<EndpointSlice>,
+    changes: Changes,
     queue: WorkQueue<ObjectKey>,
 }
 
@@ -257,10 +269,10 @@ impl Controller {
             return Vec::new();
         }
         let member = |service: Arc<Service>| {
-            let slices = self
-                .slices
-                .get(&ObjectKey::of(service.as_ref()).to_string());
-            Member::of(service, &slices, &self.pods)
+            let key = ObjectKey::of(service.as_ref());
+            let slices = self.slices.get(&key.to_string());
+            let changed_at = self.changes.lock().get(&key).copied();
+            Member::of(service, &slices, changed_at, &self.pods)
         };
         let services = self.by_workload.get(&key.to_string());
         let mut members = Vec::from_iter(services.into_iter().filter_map(member));
@@ -398,9 +410,30 @@ impl Triggers {
         }
     }
 
+    /// A node causes work only for the Services that have a pod on it.
+    fn add_reported(&self, node: &str, service: &ObjectKey) {
+        let slices = self.slices.get(&service.to_string());
+        let mut endpoints = slices.iter().flat_map(|it| it.endpoints.iter().flatten());
+        if endpoints.any(|it| it.node_name.as_deref() == Some(node)) {
+            self.add(service, "Lease");
+        }
+    }
+
+    fn note_change(&self, service: &ObjectKey) {
+        let current = self.services.get(service);
+        if current.is_some_and(|it| State::of(&it).is_some()) {
+            self.changes.lock().insert(service.clone(), now());
+        }
+    }
+
     fn follow(&self, slices: &Objects<EndpointSlice>) {
         let triggers = self.clone();
         self.services.informer().on_change(move |change| {
+            if let Some(old) = change.old.as_deref()
+                && change.new.as_deref().and_then(State::of).is_none()
+            {
+                triggers.changes.lock().remove(&ObjectKey::of(old));
+            }
             for service in change.each() {
                 workload_key(service)
                     .into_iter()
@@ -416,10 +449,12 @@ impl Triggers {
             if let Some(slice) = change.latest()
                 && let Some(name) = slice.labels().get(SERVICE_NAME)
             {
-                triggers.add(
-                    &ObjectKey::new(namespace(slice.as_ref()), name),
-                    "EndpointSlice",
-                );
+                let service = ObjectKey::new(namespace(slice.as_ref()), name);
+                let [old, new] = [&change.old, &change.new].map(Option::as_deref);
+                if old.is_some_and(|old| new.is_none_or(|new| new.endpoints != old.endpoints)) {
+                    triggers.note_change(&service);
+                }
+                triggers.add(&service, "EndpointSlice");
             }
         });
     }

@@ -30,6 +30,7 @@ fn world() -> Observed {
             exclusions: Exclusions::default(),
         }),
         ready_since: Some(now),
+        changed_at: None,
         has_ready: true,
         has_pods: true,
         pods: PODS.map(str::to_owned).into(),
@@ -44,6 +45,7 @@ fn world() -> Observed {
             before: None,
             is_observed: true,
             is_probed: true,
+            is_unproven: false,
         },
         obstacle: None,
         answer: Answer::Busy,
@@ -297,6 +299,36 @@ fn the_previous_release_starts_when_a_client_waits_or_the_new_one_is_late() {
     assert!(!called.step(0, None).falls_back);
     called.release.is_observed = true;
     assert!(called.step(0, None).falls_back);
+}
+
+#[test]
+fn the_previous_release_runs_until_the_new_one_has_been_ready_for_long_enough() {
+    let mut world = released_during_sleep();
+    world.release.is_unproven = true;
+    world.set_pods(true);
+    assert!(world.step(0, None).falls_back);
+}
+
+#[test]
+fn the_idle_time_starts_again_when_a_pod_leaves() {
+    let mut world = world();
+    world.step(90, None);
+    world.members[1].changed_at = Some(world.now);
+    assert_eq!(world.step(10, Some(Answer::Idle)).again_in_s, Some(90));
+}
+
+#[test]
+fn replicas_that_are_restored_at_once_are_kept_and_reported() {
+    let mut world = draining();
+    world.step(0, Some(Answer::Idle));
+    world.replicas = Ok(3);
+    let plan = world.step(1, Some(Answer::Idle));
+    assert_eq!(plan.warnings[0].1, "ReplicasRestored");
+    world.expect(Awake, 3);
+
+    let mut later = asleep();
+    later.replicas = Ok(3);
+    assert_eq!(later.step(60, None).warnings, []);
 }
 
 #[test]

@@ -42,6 +42,8 @@ pub(super) struct Release {
     pub(super) is_observed: bool,
     /// Whether a pod is ready only after a probe has succeeded.
     pub(super) is_probed: bool,
+    /// Whether no pod has been ready for the Deployment's `minReadySeconds` yet.
+    pub(super) is_unproven: bool,
 }
 
 /// A workload as the API server has it.
@@ -170,6 +172,7 @@ impl Workloads {
                 before: BeforeSleep::of(&object.metadata),
                 is_observed: is_current && progress.is_observed,
                 is_probed: template.spec.as_ref().is_some_and(is_probed),
+                is_unproven: rolling.as_ref().is_some_and(is_unproven),
             },
             progress: is_current.then_some(progress),
             is_owned: object.managed_fields().iter().any(is_own_scale),
@@ -280,6 +283,12 @@ fn is_rolling(deployment: &Deployment) -> bool {
     let spec = &deployment.spec;
     let strategy = spec.strategy.as_ref().and_then(|it| it.type_.as_deref());
     spec.paused != Some(true) && strategy != Some("Recreate")
+}
+
+fn is_unproven(deployment: &Deployment) -> bool {
+    let status = deployment.status.as_ref();
+    let available = status.and_then(|it| it.available_replicas).unwrap_or(0);
+    deployment.spec.min_ready_seconds.unwrap_or(0) > 0 && available == 0
 }
 
 /// A sidecar's probe says nothing about the server, so each container with ports needs its own.

@@ -32,6 +32,11 @@ impl Model {
         pods
     }
 
+    /// The Service to which a known slice belongs.
+    pub fn service_of_slice(&self, origin: &Origin) -> Option<&ObjectName> {
+        self.slice_service.get(origin)
+    }
+
     /// Adds or updates an EndpointSlice.
     pub fn upsert_slice(&mut self, slice: &Slice) -> Outcome {
         let mut problems = Vec::new();

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use netlink_packet_sock_diag::constants::TCP_LISTEN;
+use netlink_packet_sock_diag::constants::{TCP_ESTABLISHED, TCP_LISTEN};
 use netlink_packet_sock_diag::inet::{ExtensionFlags, StateFlags};
 use skep_abi::{
     ACTIVITY, Activity, Be16, IGNORED_RANGES_MAX, IGNORED_SOURCES_MAX, Ignored, Ip, PROBES,
@@ -34,8 +34,11 @@ use crate::kernel::{probe, sys};
 
 /// The programs for the host network, with `BPF_CGROUP_INET_INGRESS` and `BPF_CGROUP_INET_EGRESS`.
 const AT_CGROUP: [(&str, u32); 2] = [("host_activity_in", 0), ("host_activity_out", 1)];
-/// The offset of `tcpi_last_data_recv` in `struct tcp_info`. It starts when the connection does.
+/// Offsets in `struct tcp_info`. The milliseconds since the last data start with the connection.
+const TCPI_LAST_DATA_SENT: usize = 44;
 const TCPI_LAST_DATA_RECV: usize = 52;
+const TCPI_DATA_SEGS_IN: usize = 152;
+const TCPI_DATA_SEGS_OUT: usize = 156;
 
 /// Measures the use of one local address, until it is dropped.
 #[derive(Debug)]
@@ -79,7 +82,7 @@ pub struct LastUse {
     pub protocol: Protocol,
 }
 
-/// An established TCP connection to an address.
+/// A TCP connection to an address that is established, or whose client waits for an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenConnection {
     /// The other end.
@@ -258,12 +261,12 @@ struct Sockets {
 }
 
 impl Sockets {
-    /// Adds those of the calling thread's network namespace. A connection that either end has begun
-    /// to close is not open.
+    /// Adds those of the calling thread's network namespace.
     fn list(&mut self, address: IpAddr) -> Result<(), Error> {
+        let states = StateFlags::LISTEN | StateFlags::ESTABLISHED | StateFlags::CLOSE_WAIT;
         let query = Query {
             extensions: ExtensionFlags::INFO,
-            ..Query::new(PROTO_TCP, StateFlags::LISTEN | StateFlags::ESTABLISHED)
+            ..Query::new(PROTO_TCP, states)
         };
         let add = |socket: Socket| {
             let local = socket.local();
@@ -271,14 +274,11 @@ impl Sockets {
                 if !local.ip().is_loopback() {
                     self.listeners.insert(local.port());
                 }
-            } else if local.ip() == address {
-                let idle_ms = socket
-                    .tcp_info(TCPI_LAST_DATA_RECV)
-                    .map_or(0, u32::from_ne_bytes);
+            } else if local.ip() == address && is_open(&socket) {
                 self.open.push(OpenConnection {
                     client: socket.peer(),
                     port: local.port(),
-                    idle: Duration::from_millis(idle_ms.into()),
+                    idle: Duration::from_millis(tcp_info(&socket, TCPI_LAST_DATA_RECV).into()),
                 });
             }
         };
@@ -286,6 +286,19 @@ impl Sockets {
             .visit(add)
             .context(|| format!("list the sockets of {address}"))
     }
+}
+
+/// A client may close its side after a request, and wait for the answer. Other connections that it
+/// has closed are only left over.
+fn is_open(socket: &Socket) -> bool {
+    let field = |offset| tcp_info(socket, offset);
+    let is_unanswered =
+        field(TCPI_DATA_SEGS_OUT) == 0 || field(TCPI_LAST_DATA_SENT) > field(TCPI_LAST_DATA_RECV);
+    socket.0.header.state == TCP_ESTABLISHED || (field(TCPI_DATA_SEGS_IN) > 0 && is_unanswered)
+}
+
+fn tcp_info(socket: &Socket, offset: usize) -> u32 {
+    socket.tcp_info(offset).map_or(0, u32::from_ne_bytes)
 }
 
 /// Whatever does not fit is left out, and so counts as use.

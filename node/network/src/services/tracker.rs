@@ -13,7 +13,7 @@ use skep_bpf::Room;
 use skep_netmodel::slice::{Origin, Slice};
 use skep_netmodel::{
     Census, Change, Edit, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome,
-    PortName, Problem, ServicePods, ServiceSpec,
+    PortName, Problem, ServiceSpec,
 };
 use skep_netstream::{Backlog, Mark};
 
@@ -231,8 +231,8 @@ impl ServiceTracker {
         Progress::Done
     }
 
-    pub(crate) fn pods_of(&self, service: &ObjectName) -> ServicePods {
-        self.model.pods_of(service)
+    pub(crate) const fn model(&self) -> &Model {
+        &self.model
     }
 
     /// Whether a change of a Service is not written completely.

@@ -1,7 +1,9 @@
 //! Measures the use of the local pods of Services that scale to zero (ADR 411).
 
-use std::collections::{BTreeMap, HashMap};
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,12 +33,16 @@ const SCAN_INTERVAL_MAX: Duration = Duration::from_mins(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 type Local = BTreeMap<ObjectName, Arc<Sleeper>>;
+/// The network namespaces that have each address; none for the host's.
+type Namespaces = HashMap<IpAddr, Vec<PathBuf>>;
 
 /// The measurements of one run of the loop.
 struct Meters {
     datapath: Arc<Datapath>,
     namespaces: PodNamespaces,
     pods: HashMap<IpAddr, Result<Pod, Failed>>,
+    /// For the address of each backend, its pod's address of the other family.
+    twins: HashMap<IpAddr, Option<IpAddr>>,
     /// The second at which each Service's drain began, and when this node saw it.
     drains: HashMap<ObjectName, (i64, Instant)>,
 }
@@ -80,6 +86,7 @@ pub(crate) async fn run(tables: Arc<ServiceTables>, namespaces: PodNamespaces) {
         datapath: Arc::clone(tables.datapath()),
         namespaces,
         pods: HashMap::new(),
+        twins: HashMap::new(),
         drains: HashMap::new(),
     };
     // An earlier daemon has left its rows.
@@ -104,27 +111,52 @@ pub(crate) async fn run(tables: Arc<ServiceTables>, namespaces: PodNamespaces) {
 }
 
 impl Meters {
-    /// Measures exactly the addresses of these Services.
+    /// Measures exactly the pods of these Services.
     fn sync(&mut self, local: &Local) {
         let now = Instant::now();
-        let mut wanted = HashMap::<IpAddr, Vec<(&ObjectName, &Sleeper)>>::new();
-        for (name, sleeper) in local {
-            for address in &sleeper.pods.local {
-                wanted.entry(*address).or_default().push((name, sleeper));
-            }
+        let namespaces = self.namespaces.clone();
+        let found = LazyCell::new(|| namespaces.by_address());
+        let is_due = |failed: &Failed| now.saturating_duration_since(failed.at) >= RETRY_INTERVAL;
+        let is_retried = |pod: &Result<Pod, Failed>| pod.as_ref().is_err_and(is_due);
+
+        let mut former = std::mem::take(&mut self.twins);
+        former.retain(|address, twin| {
+            let mut pods = twin
+                .iter()
+                .chain([address])
+                .flat_map(|it| self.pods.get(it));
+            !pods.any(is_retried)
+        });
+        for &address in local.values().flat_map(|it| &it.pods.local) {
+            let find = || {
+                // Another pod may have claimed the address as its twin.
+                self.pods.remove(&address);
+                find_twin(found.as_ref().ok()?, address)
+            };
+            let twin = || former.remove(&address).unwrap_or_else(find);
+            self.twins.entry(address).or_insert_with(twin);
         }
 
+        let mut wanted = HashMap::<IpAddr, Vec<(&ObjectName, &Sleeper)>>::new();
+        for (name, sleeper) in local {
+            for address in self.addresses(sleeper) {
+                wanted.entry(address).or_default().push((name, sleeper));
+            }
+        }
         let before = self.pods.len();
-        let is_due = |failed: &Failed| now.saturating_duration_since(failed.at) >= RETRY_INTERVAL;
-        self.pods.retain(|address, pod| {
-            wanted.contains_key(address) && !pod.as_ref().is_err_and(is_due)
-        });
-        if self.pods.len() < before {
+        self.pods
+            .retain(|address, pod| wanted.contains_key(address) && !is_retried(pod));
+        let has_removed = self.pods.len() < before;
+        for &address in wanted.keys() {
+            if !self.pods.contains_key(&address) {
+                let pod = self.start(address, found.as_ref());
+                self.pods.insert(address, pod);
+            }
+        }
+        if has_removed {
             self.remove_rows();
         }
 
-        let is_new = |address: &IpAddr| !self.pods.contains_key(address);
-        self.start(&Vec::from_iter(wanted.keys().copied().filter(is_new)));
         let kernel = self.datapath.inspect();
         for (address, services) in wanted {
             self.with_pod(address, |pod| {
@@ -145,25 +177,24 @@ impl Meters {
         self.drains = draining.map(drain).collect();
     }
 
-    fn start(&mut self, addresses: &[IpAddr]) {
-        if addresses.is_empty() {
-            return;
-        }
-        let found = self.namespaces.by_address();
-        for &address in addresses {
-            let pod = match found.as_ref().map(|found| found.get(&address)) {
-                Ok(Some(paths)) => match self.datapath.meter_activity(address, paths) {
-                    Ok(meter) => Ok(Pod { meter, scan: None }),
-                    Err(error) => Err(Failed::in_kernel(address, &error)),
-                },
-                Ok(None) => Err(Failed {
-                    failure: Failure::NoInterface,
-                    at: Instant::now(),
-                }),
-                Err(error) => Err(Failed::in_kernel(address, error)),
-            };
-            self.pods.insert(address, pod);
-        }
+    /// Clients can reach a pod in both families, even if its Service has only one.
+    fn addresses(&self, sleeper: &Sleeper) -> BTreeSet<IpAddr> {
+        let backends = &sleeper.pods.local;
+        let twins = backends.iter().filter_map(|it| *self.twins.get(it)?);
+        backends.iter().copied().chain(twins).collect()
+    }
+
+    fn start(&self, address: IpAddr, found: Result<&Namespaces, &Error>) -> Result<Pod, Failed> {
+        let found = found.map_err(|error| Failed::in_kernel(address, error))?;
+        let paths = found.get(&address).ok_or_else(|| Failed {
+            failure: Failure::NoInterface,
+            at: Instant::now(),
+        })?;
+        let meter = self.datapath.meter_activity(address, paths);
+        Ok(Pod {
+            meter: meter.map_err(|error| Failed::in_kernel(address, &error))?,
+            scan: None,
+        })
     }
 
     fn remove_rows(&self) {
@@ -196,7 +227,7 @@ impl Meters {
             let drain = drain.map(|(since_s, seen)| (*since_s, seen.plus(DRAIN_GRACE)));
 
             let mut uses = Vec::new();
-            for &address in &sleeper.pods.local {
+            for address in self.addresses(sleeper) {
                 let settled = drain.map(|(_, settled)| settled);
                 let observe = |pod: &mut Pod| pod.observe(&kernel, &sleeper.settings, settled);
                 let own = self.with_pod(address, observe).unwrap_or_else(Use::Failed);
@@ -331,6 +362,20 @@ impl Use {
     }
 }
 
+/// The address of the other family in the same pod. The host has too many to tell.
+fn find_twin(found: &Namespaces, address: IpAddr) -> Option<IpAddr> {
+    let own = found.get(&address).filter(|paths| !paths.is_empty())?;
+    let is_routable = |other: &IpAddr| match other {
+        IpAddr::V4(other) => !other.is_link_local(),
+        IpAddr::V6(other) => !other.is_unicast_link_local(),
+    };
+    let in_pod = found.iter().filter(|(_, paths)| *paths == own);
+    in_pod
+        .map(|(other, _)| *other)
+        .filter(|other| other.is_ipv4() != address.is_ipv4() && is_routable(other))
+        .min()
+}
+
 /// The Services that fit into a report. Namespaces take turns.
 fn share(local: &Local) -> impl Iterator<Item = (&ObjectName, &Arc<Sleeper>)> {
     let mut turns = HashMap::<&str, usize>::new();
@@ -360,11 +405,11 @@ fn plan_counted(
         counted.served.extend(sleeper.ranges.iter().cloned());
     }
 
-    // No namespace may hide the use of another's pod.
-    if services
-        .array_windows()
-        .any(|[(a, _), (b, _)]| a.namespace != b.namespace)
-    {
+    // The Service of one workload must not hide the use of another's pod.
+    let is_mixed = services.array_windows().any(|[(a, first), (b, second)]| {
+        a.namespace != b.namespace || first.settings.target != second.settings.target
+    });
+    if is_mixed {
         return counted;
     }
     for exclusions in sleepers().map(|sleeper| &sleeper.settings.exclusions) {
@@ -456,14 +501,37 @@ mod tests {
     }
 
     #[test]
-    fn exclusions_add_up_only_within_a_namespace() {
-        let ignored = |other: &str| {
-            let names = [ObjectName::new("a", "web"), ObjectName::new(other, "api")];
-            let services = [(&names[0], &sleeper(1)), (&names[1], &sleeper(2))];
+    fn exclusions_add_up_only_for_one_workload() {
+        let ignored = |namespace: &str, target| {
+            let names = [
+                ObjectName::new("a", "web"),
+                ObjectName::new(namespace, "api"),
+            ];
+            let mut other = sleeper(2);
+            other.settings.target = Target::parse(target).unwrap();
+            let services = [(&names[0], &sleeper(1)), (&names[1], &other)];
             plan_counted(&services, [10, 0, 0, 1].into(), false).ignored_ports
         };
-        assert_eq!(ignored("a"), [1..=1, 2..=2]);
-        assert_eq!(ignored("b"), []);
+        assert_eq!(ignored("a", "deployment/web"), [1..=1, 2..=2]);
+        assert_eq!(ignored("a", "deployment/api"), []);
+        assert_eq!(ignored("b", "deployment/web"), []);
+    }
+
+    #[test]
+    fn a_twin_is_the_routable_address_of_the_other_family_in_the_same_pod() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let found = Namespaces::from([
+            (ip("10.0.0.1"), vec!["dual".into()]),
+            (ip("fd00::1"), vec!["dual".into()]),
+            (ip("10.0.0.2"), vec!["single".into()]),
+            (ip("fe80::2"), vec!["single".into()]),
+            (ip("192.0.2.1"), Vec::new()),
+            (ip("2001:db8::1"), Vec::new()),
+        ]);
+        assert_eq!(find_twin(&found, ip("10.0.0.1")), Some(ip("fd00::1")));
+        assert_eq!(find_twin(&found, ip("fd00::1")), Some(ip("10.0.0.1")));
+        assert_eq!(find_twin(&found, ip("10.0.0.2")), None);
+        assert_eq!(find_twin(&found, ip("192.0.2.1")), None);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use skep_bpf::Datapath;
 use skep_netmodel::sleep::report::Report;
 use skep_netmodel::sleep::{Settings, State};
-use skep_netmodel::{ObjectName, ServicePods, port_ranges};
+use skep_netmodel::{Model, ObjectName, ServicePods, port_ranges};
 use skep_observe::v1;
 use tokio::sync::{Notify, watch};
 
@@ -124,7 +124,8 @@ impl Sleepers {
 }
 
 impl SleeperTracker {
-    pub(crate) fn observe(&mut self, input: &Input) {
+    /// `model` must not have handled the input yet.
+    pub(crate) fn observe(&mut self, input: &Input, model: &Model) {
         match input {
             Input::Service(Event::Init) => {
                 *self = Self::default();
@@ -138,7 +139,10 @@ impl SleeperTracker {
             Input::Slice(Event::Apply(slice) | Event::InitApply(slice) | Event::Delete(slice)) => {
                 let is_sleeper = |name: &ObjectName| self.services.contains_key(name);
                 if !self.services.is_empty() {
-                    self.changed.extend(slice.service_name().filter(is_sleeper));
+                    // A deletion has no labels.
+                    let former = model.service_of_slice(&slice.origin()).cloned();
+                    let names = former.into_iter().chain(slice.service_name());
+                    self.changed.extend(names.filter(is_sleeper));
                 }
             }
             // A slice that the list lacks is gone.
@@ -147,13 +151,8 @@ impl SleeperTracker {
         }
     }
 
-    /// Shares the changes since the last call. `pods_of` returns the pods of a Service.
-    pub(crate) fn publish(
-        &mut self,
-        sleepers: &Sleepers,
-        datapath: &Datapath,
-        pods_of: impl Fn(&ObjectName) -> ServicePods,
-    ) {
+    /// Shares the changes since the last call.
+    pub(crate) fn publish(&mut self, sleepers: &Sleepers, datapath: &Datapath, model: &Model) {
         if self.is_listing {
             return;
         }
@@ -163,7 +162,7 @@ impl SleeperTracker {
         }
         for name in self.changed.drain() {
             let with_pods = |sleeper: &Sleeper| Sleeper {
-                pods: pods_of(&name),
+                pods: model.pods_of(&name),
                 ..sleeper.clone()
             };
             let sleeper = self.services.get(&name).map(with_pods).map(Arc::new);

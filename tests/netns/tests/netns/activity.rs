@@ -1,7 +1,7 @@
 //! The measurement of a pod's use (ADR 411). The tests take the part of the daemon.
 
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -198,6 +198,24 @@ fn a_connection_is_open_until_the_server_closes_it() {
     assert_eq!(server.open_connections(), 1);
     drop(accepted);
     assert_eq!(server.open_connections(), 0);
+}
+
+#[test]
+fn a_connection_that_the_client_has_closed_is_open_while_a_request_has_no_answer() {
+    let cluster = start(RoutingMode::Native);
+    let mut server = Server::in_pod(&cluster, 0, Counted::default());
+    for (port, has_request) in [(PORT, false), (PORT + 1, true)] {
+        let (client, mut accepted) = server.connect(&cluster.pod(1, 0).netns, port);
+        if has_request {
+            transfer(&client, &accepted);
+        }
+        client.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(accepted.read(&mut [0]).unwrap(), 0);
+        assert_eq!(server.open_connections(), usize::from(has_request));
+
+        transfer(&accepted, &client);
+        assert_eq!(server.open_connections(), 0);
+    }
 }
 
 #[test]

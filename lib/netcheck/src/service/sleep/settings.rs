@@ -18,7 +18,7 @@ pub(super) fn probes(service: &Service, settings: &Settings, pod: &Pod) -> Vec<P
     let unknown = |why: &str, remedy: &str| {
         let cause = format!(
             "{why}; after a wake, waiting TCP connections are held until the port is open, but \
-             UDP and later clients may be refused"
+             UDP, later clients and all under a policy that denies nodes may be refused"
         );
         Warning.of("ReadinessUnknown", &cause, remedy)
     };

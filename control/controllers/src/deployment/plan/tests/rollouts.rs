@@ -146,6 +146,21 @@ fn a_replica_set_is_not_scaled_down_and_deleted_at_once() {
 }
 
 #[test]
+fn a_sleeping_deployment_keeps_its_last_release_without_a_history() {
+    let mut world = World::new(deployment(0, "a", rolling(1, 0)));
+    world.deployment.spec.revision_history_limit = Some(0);
+    let annotations = &mut world.deployment.metadata.annotations;
+    let key = skep_balancing::sleep::BEFORE_SLEEP.to_owned();
+    annotations
+        .get_or_insert_default()
+        .insert(key, String::new());
+    world.run();
+    world.set_image("b");
+    world.run();
+    assert_eq!(world.sizes(), [0, 0]);
+}
+
+#[test]
 fn a_deployment_reports_a_stuck_old_pod() {
     let mut world = rolled_out(1, json!({"type": "Recreate"}));
     world.set_image("b");
