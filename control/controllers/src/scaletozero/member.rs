@@ -10,6 +10,7 @@ use kube::ResourceExt as _;
 use skep_balancing::sleep::{Phase, Settings, State, Target};
 use skep_netmodel::slice::Slice;
 
+use crate::context::now;
 use crate::deployment::POD_TEMPLATE_HASH;
 use crate::objects::{Objects, namespace};
 use crate::owner::controller_of;
@@ -50,10 +51,15 @@ impl Member {
         // With `publishNotReadyAddresses`, only the pods tell whether they are ready.
         let endpoints = slices.iter().flat_map(|it| it.endpoints.iter().flatten());
         let names = endpoints.filter_map(|it| it.target_ref.as_ref()?.name.as_ref());
-        let pods = names
+        let (pods, leaving): (Vec<_>, Vec<_>) = names
             .filter_map(|name| all_pods.informer().get(namespace(service.as_ref()), name))
-            .filter(|pod| pod.metadata.deletion_timestamp.is_none());
-        let pods = Vec::from_iter(pods);
+            .partition(|pod| pod.metadata.deletion_timestamp.is_none());
+        // The slices learn of a deletion later.
+        let changed_at = if leaving.is_empty() {
+            changed_at
+        } else {
+            Some(now())
+        };
         let ready_since = pods.iter().try_fold(Timestamp::UNIX_EPOCH, |last, pod| {
             pod::is_ready(pod).then(|| last.max(pod::ready_since(pod).unwrap_or(last)))
         });

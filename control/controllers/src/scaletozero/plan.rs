@@ -301,6 +301,7 @@ fn plan_draining(observed: &Observed, replicas: i32, same: Plan) -> Plan {
     let left_s = REPORT_TIMEOUT_S - age_s.unwrap_or(0);
     let goes_on = observed.members.len() <= WORKLOAD_SERVICES_MAX
         && members().all(|it| it.state.replicas == replicas)
+        && members().all(|it| it.changed_at < Some(it.state.since))
         && observed.obstacle(replicas).is_none();
 
     let mut warnings = Vec::new();

@@ -315,6 +315,11 @@ fn the_idle_time_starts_again_when_a_pod_leaves() {
     world.step(90, None);
     world.members[1].changed_at = Some(world.now);
     assert_eq!(world.step(10, Some(Answer::Idle)).again_in_s, Some(90));
+
+    let mut world = draining();
+    world.members[1].changed_at = Some(world.now);
+    world.step(1, Some(Answer::Idle));
+    world.expect(Awake, 3);
 }
 
 #[test]
