@@ -52,6 +52,8 @@ fn load(elf: &[u8]) -> Result<bool> {
         let loaded = match program {
             Program::CgroupSockAddr(program) => program.load(),
             Program::CgroupSock(program) => program.load(),
+            Program::CgroupSkb(program) => program.load(),
+            Program::SocketFilter(program) => program.load(),
             Program::SockOps(program) => program.load(),
             Program::SchedClassifier(program) => program.load(),
             Program::RawTracePoint(program) => program.load(),
