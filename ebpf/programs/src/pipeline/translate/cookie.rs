@@ -1,14 +1,14 @@
 //! Keeps a SYN flood from the backends and the tables, with SYN cookies (ADR 384). They also keep
 //! empty connections from waking a Service (ADR 412).
 
-use skep_abi::{ConfigFlags, CtEntryFlags, CtKind, CtState, Flood, Metric, PROTO_TCP, SvcFlags};
+use skep_abi::{ConfigFlags, CtEntryFlags, CtKind, CtState, Metric, PROTO_TCP, SvcFlags};
 use skep_global::global;
 use skep_logic::{
-    Cookie, PackedOffer, Part, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN, Waited, accepts_cookies,
+    Cookie, PackedOffer, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN, Waited, accepts_cookies,
     backend_syn, cookie_syn_ack, is_flooded, offered_mss,
 };
 
-use super::flood::is_guarded;
+use super::flood::{is_guarded, is_plain};
 use super::{service, synproxy};
 use crate::context::{Context, Screening};
 use crate::kernel::packet::AnyPacket;
@@ -34,19 +34,6 @@ pub fn screen(packet: impl AnyPacket, cx: &mut Context) -> Step {
     } else {
         Ok(())
     }
-}
-
-/// Whether a SYN from outside that would wait for the query's frontend gets a cookie instead. If
-/// so, its MSS is set.
-#[global]
-pub fn answers_for_pods(cx: &mut Context) -> bool {
-    let is_answered = cx.query.frontend.flags.contains(SvcFlags::ANSWERS_EMPTY)
-        && cx.ip.proto == PROTO_TCP
-        && cx.screening == Screening::Passed
-        && is_plain(cx)
-        && is_guarded(cx);
-    cx.handshake.offer.mss = offered_mss(&Flood::default());
-    is_answered
 }
 
 /// Turns a SYN that has stopped with [`Stop::COOKIE`] into its answer, for the hook to route.
@@ -132,11 +119,6 @@ fn screen_answered(packet: impl AnyPacket, cx: &mut Context) -> Step {
         Waited::Expired => Stop::REFUSE,
         Waited::No | Waited::Released => Stop::WAIT,
     })
-}
-
-#[inline(always)]
-fn is_plain(cx: &Context) -> bool {
-    cx.ip.part == Part::Whole && cx.ip.options_len() == 0
 }
 
 /// Whether the packet is a SYN for a connection whose client has not proven its address yet.

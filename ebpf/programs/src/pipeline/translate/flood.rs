@@ -1,10 +1,10 @@
 //! Counts what tells a flood from outside (ADR 384). [`super::cookie`] answers a SYN flood.
 
-use skep_abi::{CtKind, PROTO_TCP, PROTO_UDP, SvcFlags};
+use skep_abi::{CtKind, Flood, PROTO_TCP, PROTO_UDP, SvcFlags};
 use skep_global::global;
-use skep_logic::{first_mss, is_flooded, learn_mss};
+use skep_logic::{Part, first_mss, is_flooded, learn_mss, offered_mss};
 
-use crate::context::Context;
+use crate::context::{Context, Screening};
 use crate::kernel::packet::AnyPacket;
 use crate::nexthop::DSR_HOPS;
 use crate::step::{Step, Stop};
@@ -69,6 +69,25 @@ pub fn divert_syn(cx: &mut Context) -> Step {
         cx.conn.clear();
         Err(Stop::COOKIE)
     }
+}
+
+/// Whether a SYN from outside that would wait for the query's frontend gets a cookie instead. If
+/// so, its MSS is set.
+#[global]
+pub fn answers_for_pods(cx: &mut Context) -> bool {
+    let is_answered = cx.query.frontend.flags.contains(SvcFlags::ANSWERS_EMPTY)
+        && cx.ip.proto == PROTO_TCP
+        && cx.screening == Screening::Passed
+        && is_plain(cx)
+        && is_guarded(cx);
+    cx.handshake.offer.mss = offered_mss(&Flood::default());
+    is_answered
+}
+
+/// Whether the packet is no fragment and has no IP options, so that it can become its own answer.
+#[inline(always)]
+pub(super) fn is_plain(cx: &Context) -> bool {
+    cx.ip.part == Part::Whole && cx.ip.options_len() == 0
 }
 
 /// Whether cookies protect the query's frontend at the packet's interface. A secondary interface

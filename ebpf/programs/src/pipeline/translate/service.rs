@@ -20,7 +20,7 @@ use skep_logic::{
 };
 
 use self::caller::{decide_packet, recall_backend, screen_external, screen_missing};
-use super::{cookie, flood, synproxy};
+use super::{flood, synproxy};
 use crate::context::{Context, Destination, PortPolicy, Screening};
 use crate::kernel::packet::AnyPacket;
 use crate::kernel::socket::find_called_address;
@@ -352,7 +352,7 @@ fn open_external(packet: impl AnyPacket, cx: &mut Context) -> Step {
     match decide_external(packet, cx) {
         Decision::Serve => connect_external(packet, cx),
         Decision::Pass => Ok(()),
-        Decision::Wait if cookie::answers_for_pods(cx) => Err(Stop::COOKIE),
+        Decision::Wait if flood::answers_for_pods(cx) => Err(Stop::COOKIE),
         refused => refuse(cx, refused, packet.len()),
     }
 }
