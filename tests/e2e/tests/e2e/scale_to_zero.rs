@@ -218,9 +218,11 @@ fn a_connection_wakes_a_service_unless_a_policy_denies_it() -> Result<()> {
     }
 
     stage.wait_asleep()?;
+    // With this strategy, the previous release does not step in.
     stage.kubectl(concat!(
         "patch deployment wiki -p ",
-        r#"{"spec":{"replicas":2,"template":{"spec":{"schedulerName":"none"}}}}"#
+        r#"{"spec":{"replicas":2,"strategy":{"type":"Recreate","rollingUpdate":null},"#,
+        r#""template":{"spec":{"schedulerName":"none"}}}}"#
     ))?;
     stage.kubectl("annotate service wiki service.skep.io/wake-timeout-seconds=2")?;
     stage.wait_for_nodes()?;
