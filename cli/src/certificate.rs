@@ -13,10 +13,10 @@ use jiff::Timestamp;
 use kube::api::ListParams;
 use kube::config::Kubeconfig;
 use kube::{Api, Client, ResourceExt as _};
+use skep_net::{Format, Printer, Text, table};
 use skep_server::IssuedCertificate;
 
 use crate::admin::Admin;
-use crate::net::{Format, Printer, Text, table};
 use crate::settings::{self, duration};
 use crate::token;
 

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use skep_ingress_annotations::Verdict;
 use skep_netcheck::{IngressField, review_ingresses};
 
-use crate::net::{Format, Printer, Text, read_objects, table};
+use skep_net::{Format, Printer, Text, read_objects, table};
 
 const EXAMPLES: &str = "\
 Examples:

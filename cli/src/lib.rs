@@ -11,16 +11,16 @@ mod certificate;
 mod clean;
 mod completion;
 mod config;
+mod dial;
 mod health;
 mod host;
 mod ingress;
 mod kubectl;
 mod logs;
 mod manual;
-mod net;
+mod maps;
 mod node;
 mod pause;
-mod plugin;
 mod scheduler;
 mod server;
 mod settings;
@@ -33,7 +33,9 @@ mod uplink;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
+use skep_net::describe;
+use skep_net::plugin::Link;
 
 /// A Kubernetes-compatible cluster with an eBPF network.
 ///
@@ -80,7 +82,7 @@ enum Verb {
     /// Manage the cluster's store (status, snapshots, backups), or run a standalone store.
     Store(store::Args),
     /// Inspect the network of the cluster or of one node, and find out why a connection fails.
-    Net(net::NetArgs),
+    Net(skep_net::NetArgs),
     /// Check Ingresses before they are moved to Skep.
     Ingress(ingress::Args),
     /// Print the logs of many pods, merged by timestamp.
@@ -124,9 +126,15 @@ pub fn main() -> ExitCode {
     if skep_noded::is_ingress_proxy(&called_as) {
         return skep_noded::ingress_proxy_main();
     }
-    let words = plugin::expand(std::env::args_os().collect());
-    if words.get(1).is_some_and(|verb| verb == completion::VERB) {
-        completion::run(&words[2..]);
+    let mut words = Vec::from_iter(std::env::args_os());
+    if let Some(link) = Link::of(&words) {
+        words = link.expand(&Args::command(), words);
+    }
+    if words
+        .get(1)
+        .is_some_and(|verb| verb == skep_net::completion::VERB)
+    {
+        skep_net::completion::run(Args::command(), &words[2..]);
         return ExitCode::SUCCESS;
     }
     let outcome = config::expand(words).and_then(|words| run(Args::parse_from(words).verb));
@@ -155,9 +163,9 @@ fn run(verb: Verb) -> anyhow::Result<ExitCode> {
         Verb::Certificate(args) => certificate::run_certificate(&args),
         Verb::Kubeconfig(args) => certificate::run_kubeconfig(&args),
         Verb::Store(args) => store::run(args),
-        Verb::Net(args) => net::run(args),
+        Verb::Net(args) => skep_net::run(args, Some(maps::open)),
         // One write, because the client shows only the first.
-        Verb::DialStdio { socket } => net::dial_stdio(&socket).or_else(|error| {
+        Verb::DialStdio { socket } => dial::run(&socket).or_else(|error| {
             std::io::Write::write_all(&mut std::io::stderr(), format!("{error:#}\n").as_bytes())?;
             Ok(ExitCode::FAILURE)
         }),
@@ -171,11 +179,6 @@ fn run(verb: Verb) -> anyhow::Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
     }
-}
-
-/// Formats an error chain on one line.
-fn describe(error: &anyhow::Error) -> String {
-    skep_informer::describe(error.as_ref())
 }
 
 #[cfg(test)]

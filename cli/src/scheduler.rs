@@ -9,9 +9,9 @@ use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use skep_informer::Informers;
+use skep_net::{Format, Printer, Text, table};
 use skep_scheduler::{CancellationToken, Explanation, NodeExplanation, Options, explain_pod};
 
-use crate::net::{Format, Printer, Text, table};
 use crate::settings::{self, duration};
 
 const EXAMPLES: &str = "\

@@ -13,11 +13,11 @@ use skep_etcd::etcdserverpb::cluster_client::ClusterClient;
 use skep_etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use skep_etcd::etcdserverpb::{DefragmentRequest, MemberListRequest, StatusRequest};
 use skep_etcd::{Credentials, snapshot};
+use skep_net::{Format, Printer, Text, table};
 use skep_server::{StoreServerOptions, store_socket};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::net::{Format, Printer, Text, table};
 use crate::settings::{self, default_state_dir, duration};
 
 const EXAMPLES: &str = "\

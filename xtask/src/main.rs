@@ -24,6 +24,7 @@ mod kubectl;
 mod lint;
 mod package;
 mod paths;
+mod plugin;
 mod registry;
 mod release;
 mod rocksdb;
@@ -99,6 +100,10 @@ enum Verb {
     ///
     /// Example: ./x package --out dist
     Package(package::Args),
+    /// Build kubectl-skep, its archive, and the manifest for krew.
+    ///
+    /// Example: ./x plugin --url https://example.com/skep --out dist
+    Plugin(plugin::Args),
     /// Build a release: the packages for amd64 and arm64, a Helm chart, an SBOM, notes and
     /// checksums.
     ///
@@ -152,6 +157,7 @@ fn run(verb: Verb) -> Result<ExitCode> {
         Verb::Ebpf => ebpf::build().map(done),
         Verb::Build(args) => build::binaries(args.profile(), &build::RELEASED).map(done),
         Verb::Package(args) => package::run(&args).map(done),
+        Verb::Plugin(args) => plugin::run(&args).map(done),
         Verb::Release(args) => release::run(&args).map(done),
         Verb::Docs(args) => docs::run(&args).map(done),
         Verb::Book => docs::book::run().map(done),

@@ -201,7 +201,8 @@ fn prepare(args: &Args, binaries: &Path, nextest: &mut Command) -> Result<Option
     std::thread::scope(|scope| -> Result<()> {
         let downloads = scope.spawn(download);
         if starts_clusters {
-            build::binaries(Profile::Dev, &build::RELEASED)
+            let names = [&build::RELEASED[..], &[crate::plugin::BINARY]].concat();
+            build::binaries(Profile::Dev, &names)
         } else {
             build::prepare()
         }?;

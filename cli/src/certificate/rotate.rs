@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use jiff::Timestamp;
 use skep_clock::InstantExt as _;
+use skep_net::{Format, Printer, Text, table};
 use skep_server::{Phase, RotationStatus, advance_rotation, cluster_trust, rotation_status};
 use tokio::time::{Instant, sleep};
 
 use super::{list, only_certificate};
 use crate::admin::Admin;
-use crate::net::{Format, Printer, Text, table};
 use crate::settings::duration;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -15,7 +15,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use serde::Serialize;
 use skep_cni::CniError;
-use skep_observe::v1;
+use skep_inspect::v1;
+use skep_net::{Format, Printer, Text, table};
 
 use self::paths::ProbeContext;
 use self::probe::Pod;
@@ -23,7 +24,6 @@ use super::daemon::{Daemon, RUN_DIR};
 use super::machine::{Node, in_time};
 use super::{Machine, Record};
 use crate::describe;
-use crate::net::{Format, Printer, Text, table};
 
 /// The default number of other nodes to probe.
 const PEERS_MAX: usize = 16;
@@ -172,13 +172,13 @@ async fn lock() -> Result<Flock<File>> {
 
 /// Services and differences take time in a large cluster, and are only read `in_full`.
 async fn observe(socket: &std::path::Path, in_full: bool) -> Result<Datapath> {
-    let daemon = skep_observe::connect(socket).await?;
-    let remotes = skep_observe::fetch(&daemon, "ipcache", &[]).await?;
-    let routes = skep_observe::fetch(&daemon, "route", &[]).await?;
+    let daemon = skep_inspect::connect(socket).await?;
+    let remotes = skep_inspect::fetch(&daemon, "ipcache", &[]).await?;
+    let routes = skep_inspect::fetch(&daemon, "route", &[]).await?;
     let (mut differences, mut services) = Default::default();
     if in_full {
-        differences = skep_observe::fetch(&daemon, "verify", &[]).await?;
-        services = skep_observe::fetch(&daemon, "service", &[("brief", "true")]).await?;
+        differences = skep_inspect::fetch(&daemon, "verify", &[]).await?;
+        services = skep_inspect::fetch(&daemon, "service", &[("brief", "true")]).await?;
     }
     Ok(Datapath {
         differences,

@@ -5,10 +5,10 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use anyhow::Context as _;
+use skep_net::plugin::LINKS;
 
 use super::plan::Plan;
 use super::{BINARY, remove};
-use crate::plugin::LINKS;
 
 const LINK_DIR: &str = "/usr/local/bin";
 /// Packages bring their own links.

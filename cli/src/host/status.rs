@@ -13,6 +13,7 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 use serde::Serialize;
 use skep_join::Lifetime;
+use skep_net::{Format, Printer, Text, table};
 use skep_noded::CacheSummary;
 use skep_server::{ServerEntry, StoreOptions};
 
@@ -20,7 +21,6 @@ use super::daemon::{Daemon, has_systemd};
 use super::doctor;
 use super::machine::{Node, Server, in_time, readiness};
 use super::{BINARY, Machine, OWN_BINARY, Record, is_installed_binary, skep_version};
-use crate::net::{Format, Printer, Text, table};
 use crate::{config, describe};
 
 /// How long before its expiry a CA is reported. Every machine must get the new one.

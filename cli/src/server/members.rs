@@ -3,10 +3,10 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use skep_net::{Format, Printer, Text, table};
 use skep_server::ServerEntry;
 
 use crate::admin::Admin;
-use crate::net::{Format, Printer, Text, table};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Verb {

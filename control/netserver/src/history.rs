@@ -11,7 +11,7 @@ use serde_json::Value;
 use skep_apiserver::ObjectChange;
 use skep_netmodel::ObjectName;
 use skep_netmodel::slice::{Endpoint, Slice};
-use skep_netstream::report::HistoryEntry;
+use skep_netreport::server::HistoryEntry;
 use skep_netstream::{Streamed as _, decode_slice, slice_entry};
 
 /// Changes of a Service that `skep net service history` shows. They are kept in each server's

@@ -10,7 +10,7 @@ use k8s_openapi::api::rbac::v1::ClusterRole;
 use kube::api::{DeleteParams, PostParams};
 use kube::{Api, ResourceExt as _};
 use parking_lot::Mutex;
-use skep_netstream::report::{Lag, NodeState};
+use skep_netreport::server::{Lag, NodeState};
 use skep_telemetry::{Component, Sample, labels, write_metric};
 use tokio::time::{Instant, sleep};
 

@@ -22,8 +22,8 @@ use skep_codec::from_value;
 use skep_fair::FairPool;
 use skep_netmodel::reference::{Cluster, Party, Target, allowed_at_node, allowed_in};
 use skep_netmodel::{AUDIT, ClusterNetworkPolicy, Direction, ObjectName, Owner, suggest_policies};
+use skep_netreport::server::{Denied, PREVIEW_MANAGER, Preview, Suggestion};
 use skep_netstream::Streamed;
-use skep_netstream::report::{Denied, PREVIEW_MANAGER, Preview, Suggestion};
 use tokio::time::{Instant, timeout_at};
 
 use crate::hub::{Hub, blocking};

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use skep_netstream::report::{Lag, NodeLag, NodeState};
+use skep_netreport::server::{Lag, NodeLag, NodeState};
 use skep_netstream::v1::Partial;
 use tokio::time::Instant;
 

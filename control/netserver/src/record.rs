@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use skep_apiserver::{FeedSource, ObjectChange};
 use skep_netmodel::slice::Slice;
 use skep_netmodel::{ClusterNetworkPolicy, NODE_POLICY_PREFIX, ObjectName, PolicyScope};
-use skep_netstream::report::HistoryEntry;
+use skep_netreport::server::HistoryEntry;
 use skep_netstream::v1::Entry;
 use skep_netstream::{
     NODE_FEATURE, PEER_ADDRESSES_MAX, Streamed, hash, host_ports, peer_addresses, set_pod_ranges,

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use skep_apiserver::{Body, Caller, Site};
 use skep_fair::FairPool;
 use skep_netmodel::ObjectName;
-use skep_netstream::report::{PREFIX, Wait};
+use skep_netreport::server::{PREFIX, Wait};
 use tokio::time::{Instant, timeout};
 
 use crate::hub::{Hub, blocking, pace};

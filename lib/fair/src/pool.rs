@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::queue::{FairQueue, Turn};
 
 /// The nice value of expensive work: a tenth of a contended CPU.
+#[cfg(target_os = "linux")]
 const NICE: i32 = 10;
 
 /// A semaphore that gives the next permit to the tenant that has held permits for the least time.
@@ -99,6 +100,7 @@ impl Permit {
         let (sender, receiver) = oneshot::channel();
         let run = move || {
             // SAFETY: the call takes no pointer. On Linux, it affects only this thread.
+            #[cfg(target_os = "linux")]
             let _best_effort = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) };
             let result = work();
             drop(self);

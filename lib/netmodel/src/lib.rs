@@ -23,6 +23,7 @@
 
 mod adjust;
 mod backups;
+mod bypass;
 mod candidates;
 mod census;
 mod claims;
@@ -60,6 +61,7 @@ mod workload;
 
 pub use adjust::Adjustments;
 pub use backups::Backups;
+pub use bypass::{Bypass, InvalidBypass};
 pub use census::{Census, NodeId, runs_clients};
 pub use edit::Edit;
 pub use encryption::{

@@ -30,7 +30,6 @@ mod partial;
 mod patch;
 mod reader;
 mod replica;
-pub mod report;
 mod tombstones;
 
 pub use backlog::{Backlog, pause_after};

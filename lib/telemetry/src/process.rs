@@ -1,7 +1,5 @@
 //! Process metrics, with the names that Prometheus' own clients use.
 
-use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
-
 use crate::text::{Sample, labels, write_metric};
 
 /// `USER_HZ`: Linux reports 100 ticks per second to user space, whatever its own tick rate.
@@ -18,13 +16,7 @@ pub(crate) fn write(text: &mut String) {
             value.map(|value| Sample::new("", value)),
         );
     };
-    let usage = getrusage(UsageWho::RUSAGE_SELF).ok();
-    let cpu = usage.map(|usage| {
-        [usage.user_time(), usage.system_time()]
-            .iter()
-            .map(|time| time.tv_sec() as f64 + time.tv_usec() as f64 / 1e6)
-            .sum()
-    });
+    let [cpu, files_max] = resources();
     metric("process_cpu_seconds_total", "counter", "CPU time", cpu);
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let memory = |name: &str| {
@@ -51,9 +43,6 @@ pub(crate) fn write(text: &mut String) {
         .ok()
         .map(|files| files.count() as f64);
     metric("process_open_fds", "gauge", "Open files", files);
-    let files_max = getrlimit(Resource::RLIMIT_NOFILE)
-        .ok()
-        .map(|(soft, _)| soft as f64);
     metric(
         "process_max_fds",
         "gauge",
@@ -69,6 +58,27 @@ pub(crate) fn write(text: &mut String) {
         "The version, as a label",
         [Sample::new(version, 1.0)],
     );
+}
+
+/// The CPU time in seconds, and the limit of open files.
+#[cfg(unix)]
+fn resources() -> [Option<f64>; 2] {
+    use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
+
+    let cpu = getrusage(UsageWho::RUSAGE_SELF).ok().map(|usage| {
+        [usage.user_time(), usage.system_time()]
+            .iter()
+            .map(|time| time.tv_sec() as f64 + time.tv_usec() as f64 / 1e6)
+            .sum()
+    });
+    let files_max = getrlimit(Resource::RLIMIT_NOFILE).ok();
+    [cpu, files_max.map(|(soft, _)| soft as f64)]
+}
+
+/// Only the kubectl plugin runs there, and it has no metrics.
+#[cfg(not(unix))]
+fn resources() -> [Option<f64>; 2] {
+    [None; 2]
 }
 
 /// Writes the only metric of the process that `/metrics/slis` has too.

@@ -38,6 +38,7 @@ use nix::fcntl::Flock;
 use parking_lot::{Mutex, RwLock};
 use skep_abi::{CONFIG, ConfigFlags, ROUTE_LEASE};
 
+use crate::Bypass;
 use crate::datapath::attach_points::AttachPoints;
 use crate::datapath::reported::Reports;
 use crate::datapath::state::State;
@@ -133,4 +134,9 @@ impl Datapath {
         // After a panic, `with_growth` reloads the tables from the kernel before it uses them.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn bypass_flags(bypass: Bypass) -> ConfigFlags {
+    ConfigFlags::BYPASS_ESTABLISHED.when(bypass != Bypass::Off)
+        | ConfigFlags::BYPASS_ALL.when(bypass == Bypass::All)
 }

@@ -72,7 +72,7 @@ pub use kernel::pin::pin_dir;
 pub use kernel::probe::probe_kernel;
 pub use kernel::ruleset::{SkippedChain, skipped_chains};
 pub use kernel::stack::NeighborRow;
-pub use loader::chaining::{Bypass, Chaining, InvalidBypass};
+pub use loader::chaining::Chaining;
 pub use loader::detach::detach_all;
 pub use loader::options::{FLOOD_THRESHOLD, InvalidOption, MapSizes, Options, Sizes, Timeouts};
 pub use loader::uplink::InterfaceSpec;
@@ -90,4 +90,5 @@ pub use skep_abi::{
     BackendKey, Be16, FlowEvent, FlowVerdict, FlowWatch, IGNORED_SOURCES_MAX, Metric, OVERLAY_VNI,
     SNAP_LEN_MAX, SNAT_ADDRS_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX,
 };
+pub use skep_netmodel::Bypass;
 pub use skep_tables::Room;

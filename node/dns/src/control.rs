@@ -40,7 +40,7 @@ pub struct Request {
     pub namespace: Option<String>,
 }
 
-/// The kinds of requests. The rows are those of [`crate::report`], as JSON.
+/// The kinds of requests. The rows are those of [`skep_netreport::dns`], as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Verb {
     /// Totals by pod.

@@ -19,10 +19,11 @@ use hickory_resolver::net::xfer::DnsExchange;
 use hickory_resolver::net::{DnsHandle, NetError};
 use hickory_resolver::{ConnectionProvider, PoolContext};
 use parking_lot::Mutex;
+use skep_netreport::dns as report;
 use tokio::net::UdpSocket;
 
+use crate::Stub;
 use crate::tally::{Tally, micros};
-use crate::{Stub, report};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 

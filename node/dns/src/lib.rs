@@ -40,7 +40,6 @@ mod policy;
 mod pressure;
 mod process;
 mod query_log;
-pub mod report;
 mod resolver;
 mod server;
 mod tally;

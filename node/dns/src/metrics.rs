@@ -3,11 +3,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use hickory_proto::rr::RecordType;
+use skep_netreport::dns::bound_us;
 use skep_telemetry::{Sample, labels, write_histograms, write_metric};
 
 use crate::health::{self, Health};
 use crate::query_log::{Sums, TYPES};
-use crate::report::bound_us;
 use crate::tally::{CODES, Tally};
 
 pub(crate) static CACHE_HITS: AtomicU64 = AtomicU64::new(0);

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use skep_netreport::dns::Answer;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::ChildStdout;
 
-use crate::report::Answer;
 use crate::upstream::CACHE_LEN_MAX;
 
 static LAST_REPORT: Mutex<Option<[f64; 2]>> = Mutex::new(None);

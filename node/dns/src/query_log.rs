@@ -11,9 +11,9 @@ use hickory_proto::op::Query;
 use hickory_proto::rr::{Name, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable as _, BinDecoder};
 use parking_lot::Mutex;
+use skep_netreport::dns as report;
 
 use crate::message::Transport;
-use crate::report;
 use crate::tally::{CODES, Tally, add_each, increment, micros};
 
 /// The names for which a node counts one pod's DNS queries. Beyond this, the less frequent half is

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::report::{BOUND_MIN_US, BUCKETS, Counts};
+use skep_netreport::dns::{BOUND_MIN_US, BUCKETS, Counts};
 
 /// The response codes by number. The last stands for all others.
 pub(crate) const CODES: [&str; 7] = [
@@ -75,7 +75,7 @@ pub(crate) fn micros(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::bound_us;
+    use skep_netreport::dns::bound_us;
 
     #[test]
     fn a_percentile_is_the_next_bound_above_its_latency() {

@@ -15,13 +15,14 @@ use hickory_resolver::net::{DnsError, NetError, NoRecords};
 use serde::{Deserialize, Serialize};
 use skep_fair::FairPool;
 use skep_https::within_file_limit;
+use skep_netreport::dns as report;
 use skep_shares::DNS_QUERIES;
 
 use crate::health::CountingProvider;
 use crate::message::Reply;
+use crate::metrics;
 use crate::pressure::CacheUsage;
 use crate::query_log::describe;
-use crate::{metrics, report};
 
 /// The timeout for all attempts together. Clients wait for 5 s.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -14,7 +14,7 @@ use serde_json::json;
 use skep_cni::{Install, Sysctls};
 use skep_informer::{EventType, Recorder, SharedWatch};
 use skep_netstream::Replica;
-use skep_observe::{Lookups, Preflight};
+use skep_observe::{Lookups, preflight};
 use skep_supervisor::Tasks;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -287,7 +287,7 @@ impl Addon {
         let Ok(datapath) = self.node.datapath() else {
             return;
         };
-        match tokio::task::spawn_blocking(move || Preflight::stray_node_port(&datapath)).await {
+        match tokio::task::spawn_blocking(move || preflight::stray_node_port(&datapath)).await {
             Ok(Ok(Some(message))) => self.warn("NodePortRange", message),
             Ok(Err(error)) => tracing::warn!(%error, "failed to check the node ports"),
             Ok(Ok(None)) | Err(_) => {}

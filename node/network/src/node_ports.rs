@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use skep_bpf::{Datapath, Phase};
-use skep_observe::KubeProxy;
+use skep_observe::preflight;
 use tokio::sync::watch;
 
 use crate::options::Options;
@@ -77,7 +77,7 @@ impl NodePorts {
         let Some(file) = &self.file else {
             return Ok(());
         };
-        let asked = tokio::task::spawn_blocking(KubeProxy::node_port_addresses).await?;
+        let asked = tokio::task::spawn_blocking(preflight::node_port_addresses).await?;
         let Some(text) = asked.map(|ranges| ranges.join(",")) else {
             return Ok(());
         };

@@ -46,7 +46,6 @@ use self::node::Node;
 
 pub use kube_proxy::remove_kube_proxy;
 pub use options::{Options, OutsideRuntime};
-pub use skep_bpf::Bypass;
 pub use skep_cri::CgroupDriver;
 pub use skep_ingress::{is_proxy as is_ingress_proxy, proxy_main as ingress_proxy_main};
 pub use skep_kubelet::{

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
 use skep_bpf::{Error, ExplainContext, Explainer, Explanation, Inspector, Outcome, Question, Step};
+use skep_inspect::{full_name, port_name};
 
 use crate::nouns::entry;
 use crate::v1;
@@ -339,21 +340,6 @@ fn number(port: &str, text: &str) -> Result<u16, ExplainError> {
         None => format!("{port:?} in {text} is not a port"),
     };
     port.parse().map_err(|_| ExplainError::Question(wrong()))
-}
-
-/// Strips ` (external)` and ` (IPv6)` from the name of a backend list, which leaves
-/// `NAMESPACE/NAME[:PORT]`.
-pub fn port_name(list: &str) -> &str {
-    list.split_once(" (").map_or(list, |(name, _)| name)
-}
-
-/// Adds the namespace `default` to a name without one. Addresses stay as they are.
-pub fn full_name(name: &str) -> String {
-    if name.contains('/') || name.parse::<IpAddr>().is_ok() {
-        name.to_owned()
-    } else {
-        format!("default/{name}")
-    }
 }
 
 /// Splits `HOST/PROTOCOL`. `default/tcp` is the name of a Service, and is not split.

@@ -8,12 +8,13 @@ use opentelemetry_proto::tonic::collector::logs::v1::logs_service_client::LogsSe
 use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue, any_value};
 use opentelemetry_proto::tonic::logs::v1::{LogRecord, ResourceLogs, ScopeLogs, SeverityNumber};
 use opentelemetry_proto::tonic::resource::v1::Resource;
+use skep_inspect::full_name;
 use skep_telemetry::{LogFile, LogFileOptions};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::flows::{UnknownVerdict, verdicts};
-use crate::{InspectService, full_name, v1};
+use crate::{InspectService, v1};
 
 /// The size at which the file of exported flows is rotated, in MiB. Three old files are kept.
 #[doc(alias = "limit")]

@@ -1,8 +1,8 @@
 //! Exposes a node's datapath state over gRPC, over HTTP and from the pinned maps.
 //!
-//! [`InspectService`] serves the node's socket, and [`connect`] is its client. [`routes`] serves
-//! the same messages as JSON, for the kubelet's API. [`read`] makes them from the pinned maps,
-//! without a daemon.
+//! [`InspectService`] serves the node's socket, with the protocol of `skep-inspect`. [`routes`]
+//! serves the same messages as JSON, for the kubelet's API. [`read`] makes them from the pinned
+//! maps, without a daemon.
 //!
 //! Invariants: tables are read from the kernel, never from the daemon's memory. The programs
 //! write debug lines only while a client follows them.
@@ -12,7 +12,6 @@
 
 #![forbid(unsafe_code)]
 
-mod client;
 mod connections;
 mod dns;
 mod encryption;
@@ -21,8 +20,7 @@ mod export;
 mod flows;
 mod lookup;
 mod nouns;
-mod preflight;
-mod properties;
+pub mod preflight;
 pub mod read;
 mod service;
 mod stats;
@@ -33,25 +31,16 @@ mod traffic;
 mod verify;
 mod web;
 
-/// The protocol, generated from `proto/`.
-#[allow(missing_docs, unreachable_pub, clippy::all)]
-pub mod v1 {
-    tonic::include_proto!("skep.inspect.v1");
-}
-
-pub use client::{ClientError, connect, fetch};
-pub use connections::{CONNECTION_COLUMNS, ConnectionPage};
-pub use explain::{ExplainError, FindPod, explain, full_name, port_name};
+pub use explain::{ExplainError, FindPod, explain};
 pub use export::{FlowExport, FlowExportError};
 pub use flows::UnknownVerdict;
-pub use lookup::{Lookups, Resolution, TraceRoute};
+pub use lookup::{Lookups, TraceRoute};
 pub use nouns::{Query, delete_connections, get};
-pub use preflight::{KubeProxy, Preflight};
 pub use service::{Bgp, InspectService};
-pub use skep_bpf::{CapturedPacket, ExplainContext, Inspector, SNAP_LEN_MAX, pin_dir};
-pub use skep_dns::report as dns_report;
+pub use skep_bpf::{CapturedPacket, ExplainContext, Inspector, pin_dir};
+pub use skep_inspect::v1;
 pub use skep_tables::Difference;
 pub use timing::Timing;
-pub use traffic::{Traffic, TrafficPods, TrafficRow, sum_traffic};
+pub use traffic::{Traffic, TrafficPods};
 pub use verify::Verify;
 pub use web::routes;

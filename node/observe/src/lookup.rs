@@ -12,9 +12,9 @@ use futures::future::BoxFuture;
 use hickory_proto::op::{Edns, Message, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 use nix::sched::{CloneFlags, setns};
-use serde::{Deserialize, Serialize};
 use skep_cni::Network;
 use skep_httproute::{Trace, TraceRequest};
+use skep_inspect::Resolution;
 use skep_resolvconf::NodeDns;
 use tokio::sync::{Semaphore, watch};
 use tonic::Status;
@@ -41,18 +41,6 @@ pub struct Lookups {
     pub dns: NodeDns,
     /// The ingress proxy.
     pub route: TraceRoute,
-}
-
-/// A DNS server's answer for one full name.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Resolution {
-    /// The targets of CNAME records, without the final dot.
-    pub aliases: Vec<String>,
-    /// The addresses, IPv4 first. None if the name does not exist.
-    pub addresses: Vec<IpAddr>,
-    /// Why the server gave no answer.
-    pub error: Option<String>,
 }
 
 /// Empty until the node has reached the API server.

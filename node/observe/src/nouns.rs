@@ -36,7 +36,7 @@ pub fn get(
         "status" => json(&read::status(kernel)?),
         "service" if query.contains_key("brief") => json(&read::services_briefly(kernel)?),
         "service" => json(&read::services(kernel, None)?),
-        "backend" => json(&read::backends(read::services(kernel, None)?)),
+        "backend" => json(&skep_inspect::backends(read::services(kernel, None)?)),
         "endpoint" => json(&read::endpoints(kernel, with_ifnames)?),
         "ipcache" => json(&read::remotes(kernel)?),
         "map" => json(&read::maps(kernel)?),

@@ -39,16 +39,6 @@ pub fn services_briefly(kernel: &Inspector) -> Result<Vec<v1::Service>, Error> {
         .collect())
 }
 
-/// The backends of services, sorted by row. A node port and the cluster IP of one Service share
-/// their rows.
-#[must_use]
-pub fn backends(services: Vec<v1::Service>) -> Vec<v1::Backend> {
-    let mut rows: Vec<v1::Backend> = services.into_iter().flat_map(|one| one.backends).collect();
-    rows.sort_by_key(|row| row.row);
-    rows.dedup_by_key(|row| row.row);
-    rows
-}
-
 /// The counters of drops.
 #[must_use]
 pub fn drops(status: v1::Status) -> Vec<v1::Counter> {

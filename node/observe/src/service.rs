@@ -10,6 +10,7 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use skep_bpf::{Datapath, DebugLines, Error, ExplainContext, Inspector, OpenConnections};
 use skep_cni::{Network, WireGuard};
+use skep_inspect::{Preflight, TrafficRow};
 use skep_netmodel::Observed;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -21,7 +22,7 @@ use crate::lookup::{Lookups, SharedLookups};
 use crate::nouns::{self, Query, json};
 use crate::status::{blocking, failed};
 use crate::timing::Timing;
-use crate::traffic::{Traffic, TrafficRow};
+use crate::traffic::Traffic;
 use crate::v1::inspect_server::Inspect;
 use crate::verify::Verify;
 use crate::{encryption, read, v1};
@@ -366,14 +367,14 @@ impl InspectService {
         Ok(differences.collect())
     }
 
-    async fn preflight(&self) -> Result<crate::Preflight, Status> {
+    async fn preflight(&self) -> Result<Preflight, Status> {
         let datapath = self.datapath()?;
-        let report = blocking(move || crate::Preflight::observe(&datapath)).await?;
+        let report = blocking(move || crate::preflight::observe(&datapath)).await?;
         let report = report.map_err(|error| failed(&error))?;
         let report = report.ok_or_else(|| {
             Status::not_found("this node has Skep's pod network: use skep net verify")
         })?;
-        Ok(crate::Preflight {
+        Ok(Preflight {
             programming: self.programming.summary(),
             ..report
         })
@@ -383,7 +384,9 @@ impl InspectService {
     pub(crate) async fn get(&self, noun: &str, query: Query) -> Result<String, Status> {
         let text = match noun {
             "status" => json(&self.status().await?),
-            "backend" => json(&read::backends(self.read_counted(read::services).await?)),
+            "backend" => json(&skep_inspect::backends(
+                self.read_counted(read::services).await?,
+            )),
             "service" if !query.contains_key("brief") => {
                 let mut rows = self.read_counted(read::services).await?;
                 if let Some(prefix) = query.get("prefix") {

@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use skep_abi::{Ip, TrafficKey};
 use skep_bpf::{Error, Inspector, MeteredConnection, TrafficMeter};
+use skep_inspect::{TrafficRow, Usage};
 use skep_netmodel::workload;
 use skep_telemetry::{Sample, labels, write_metric};
 use tonic::Status;
 
-use self::ledger::{Grouping, Labels, Ledger, OTHER, Usage};
-pub use self::ledger::{TrafficRow, sum_traffic};
+use self::ledger::{Grouping, Labels, Ledger, OTHER};
 use crate::nouns::Query;
 use crate::status::failed;
 

@@ -16,7 +16,7 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 /// The checked directories: a crate's sources, and the module in it. Empty is the whole crate.
 const CYCLE_FREE: [(&str, &str); 4] = [
-    ("cli/src", "net"),
+    ("cli/net/src", ""),
     ("ebpf/logic/src", ""),
     ("ebpf/programs/src", ""),
     ("node/bpf/src", ""),

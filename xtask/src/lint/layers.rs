@@ -1,6 +1,6 @@
 //! Checks the dependency rules of ARCHITECTURE.md against `cargo metadata`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail};
 use serde::Deserialize;
@@ -15,6 +15,11 @@ const OWNED: &[(&str, &[&str])] = &[
     ("rocksdb", &["skep-raft"]),
     ("rtnetlink", &["skep-bpf", "skep-cni"]),
 ];
+
+/// The client, which must compile for macOS and Windows (ADR 415).
+const CLIENT: &str = "skep-net";
+/// The beginnings of the names of crates that it must not use, however indirectly.
+const NOT_IN_CLIENT: &[&str] = &["aya", "netlink", "openraft", "rocksdb", "skep-apiserver"];
 
 /// Crates that a pure crate must not use: clocks, randomness, files, sockets, tasks.
 const IMPURE: &[&str] = &[
@@ -83,7 +88,16 @@ impl Package {
 pub(crate) fn check() -> Result<()> {
     let text = read(cargo().args(["metadata", "--no-deps", "--format-version", "1", "--locked"]))?;
     let metadata: Metadata = serde_json::from_str(&text)?;
-    let violations = violations(&metadata.packages);
+    let mut violations = violations(&metadata.packages);
+
+    let mut tree = cargo();
+    tree.args(["tree", "--locked", "--edges=normal", "--prefix=none"]);
+    let tree = read(tree.args(["--package", CLIENT]))?;
+    let used = BTreeSet::from_iter(tree.lines().filter_map(|line| line.split(' ').next()));
+    let is_banned = |name: &&str| NOT_IN_CLIENT.iter().any(|it| name.starts_with(it));
+    for name in used.into_iter().filter(is_banned) {
+        violations.push(format!("{CLIENT} must not depend on {name}"));
+    }
     if violations.is_empty() {
         return Ok(());
     }

@@ -7,8 +7,8 @@ use std::sync::OnceLock;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use hickory_proto::rr::RecordType;
 use ipnet::IpNet;
+use skep_inspect::v1;
 use skep_noded::{Encryption, Options};
-use skep_observe::v1;
 
 use super::probe::{self, Echo, Pod};
 use super::{Check, Datapath, Diagnosis};

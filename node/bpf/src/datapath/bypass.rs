@@ -5,21 +5,14 @@ use std::{fs, io};
 
 use skep_abi::ConfigFlags;
 
-use crate::datapath::Datapath;
+use crate::Bypass;
 use crate::datapath::takeover::Phase;
+use crate::datapath::{Datapath, bypass_flags};
 use crate::error::{Context as _, Error};
-use crate::loader::chaining::Bypass;
 
 /// Without it, netfilter takes a segment for invalid if it has not seen the ones before, and
 /// kube-proxy's rules drop those.
 const BE_LIBERAL: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_be_liberal";
-
-impl Bypass {
-    pub(super) fn flags(self) -> ConfigFlags {
-        ConfigFlags::BYPASS_ESTABLISHED.when(self != Self::Off)
-            | ConfigFlags::BYPASS_ALL.when(self == Self::All)
-    }
-}
 
 impl Datapath {
     /// The configured bypass. It is in effect in [`Phase::Serving`].
@@ -38,7 +31,7 @@ impl Datapath {
     /// # Errors
     /// The sysctl or a map cannot be written, or netfilter's flows cannot be listed.
     pub fn sync_bypass(&self, pods: &[PathBuf]) -> Result<(), Error> {
-        let wanted = self.bypass().flags();
+        let wanted = bypass_flags(self.bypass());
         if wanted.is_empty() {
             return Ok(());
         }

@@ -15,7 +15,7 @@ use skep_abi::{
 
 use crate::datapath::remote::encode_cidrs;
 use crate::datapath::reported::Reports;
-use crate::datapath::{Datapath, PoisoningMutex, cookie, endpoint, ids};
+use crate::datapath::{Datapath, PoisoningMutex, bypass_flags, cookie, endpoint, ids};
 use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
 use crate::kernel::clsact::Clsact;
@@ -185,7 +185,7 @@ fn write_config(
         | ConfigFlags::EGRESS
         | ConfigFlags::MULTIPATH_WITHOUT_SOURCE
         | ConfigFlags::NODE_POLICY
-        | Pods::of(options).bypass().flags()
+        | bypass_flags(Pods::of(options).bypass())
         | (ConfigFlags::DRAINING | ConfigFlags::JOINING).when(options.starts_detached);
     let flags = (current.flags & kept)
         | ConfigFlags::ENCRYPTED.when(options.requires_encryption)

@@ -17,7 +17,7 @@ use skep_abi::{
 };
 use skep_logic::{is_closed, is_hashed, is_tried_first};
 
-use crate::datapath::Datapath;
+use crate::datapath::{Datapath, bypass_flags};
 use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
 use crate::inspect::sockets::{UdpSocketId, connected_udp};
@@ -89,7 +89,7 @@ impl Datapath {
         self.set_detached(false)?;
         self.repair_programs()?;
         self.sync_per_packet_pods(pods, per_packet)?;
-        self.set_flag(self.bypass().flags(), true)?;
+        self.set_flag(bypass_flags(self.bypass()), true)?;
         self.inspect().inherit(pods)?;
         self.set_flag(ConfigFlags::DRAINING, false)?;
 

@@ -18,6 +18,7 @@ use skep_abi::{
 };
 use skep_logic::Position;
 
+use crate::Bypass;
 use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
 use crate::inspect::programs::xdp_context;
@@ -27,7 +28,6 @@ use crate::kernel::raw_map::{RawMap, possible_cpus};
 use crate::kernel::sys;
 use crate::kernel::table::Table;
 use crate::loader::attach::{IN_DRIVER, find};
-use crate::loader::chaining::Bypass;
 use crate::loader::layout::create_map;
 use crate::loader::load::{Pods, Programs};
 

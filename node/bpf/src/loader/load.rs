@@ -10,11 +10,12 @@ use aya::{Ebpf, EbpfLoader};
 use parking_lot::Mutex;
 use skep_abi::{FORWARDED_ROW_BITS, MAPS, MapKind};
 
+use crate::Bypass;
 use crate::error::{Context as _, Error};
 use crate::kernel::pin::Pins;
 use crate::kernel::raw_map::RawMap;
 use crate::kernel::sys;
-use crate::loader::chaining::{Bypass, Chaining};
+use crate::loader::chaining::Chaining;
 use crate::loader::layout::create_map;
 use crate::loader::object::object_bytes;
 use crate::loader::options::{Options, Sizes};

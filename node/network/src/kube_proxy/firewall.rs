@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use skep_bpf::Datapath;
-use skep_observe::Preflight;
+use skep_observe::preflight;
 
 use super::objections::Objections;
 
@@ -21,7 +21,7 @@ pub(crate) async fn watch_firewall(datapath: Arc<Datapath>, objections: Objectio
     loop {
         let began = Instant::now();
         let datapath = Arc::clone(&datapath);
-        let check = move || Preflight::skipped_firewall(&datapath);
+        let check = move || preflight::skipped_firewall(&datapath);
         let checked = async { anyhow::Ok(tokio::task::spawn_blocking(check).await??) };
         match checked.await {
             Ok(Some(message)) => {

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kube::Client;
 use skep_bpf::{Datapath, Moving, Phase, ServicePath};
 use skep_informer::{EventType, Recorder};
-use skep_observe::Preflight;
+use skep_observe::preflight;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -296,7 +296,7 @@ impl Lifecycle {
 
         let datapath = Arc::clone(&self.datapath);
         let reasons =
-            tokio::task::spawn_blocking(move || Preflight::error_messages(&datapath)).await?;
+            tokio::task::spawn_blocking(move || preflight::error_messages(&datapath)).await?;
         if !reasons.is_empty() {
             // Without a kube-proxy to fall back to, a degraded proxy is better than none.
             ensure!(self.is_alone(round), "{}", reasons.join("; "));

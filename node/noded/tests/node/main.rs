@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use libtest_mimic::{Arguments, Failed, Trial};
 use skep_cri::{Cgroups, Client};
+use skep_inspect::{fetch, v1};
 use skep_noded::Options;
-use skep_observe::{fetch, v1};
 use skep_testkit::Netns;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -163,7 +163,7 @@ impl Running {
 }
 
 async fn services(place: &Place) -> Vec<v1::Service> {
-    let Ok(client) = skep_observe::connect(&place.socket()).await else {
+    let Ok(client) = skep_inspect::connect(&place.socket()).await else {
         return Vec::new();
     };
     fetch(&client, "service", &[]).await.unwrap_or_default()
@@ -247,7 +247,7 @@ async fn dispatched(cri: &Client, from: &pod::Pod) {
 
 /// Checks what the CLI shows about the node.
 async fn shown(place: &Place) {
-    let client = skep_observe::connect(&place.socket()).await.unwrap();
+    let client = skep_inspect::connect(&place.socket()).await.unwrap();
     let services = services(place).await;
     assert_eq!(
         (services[0].name.as_str(), services[0].active),

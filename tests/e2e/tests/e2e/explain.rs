@@ -100,14 +100,16 @@ fn names_and_urls_are_followed_to_the_backend() -> Result<()> {
         &["by default/inside", "a policy blocks DNS"],
     )?;
     explains(&test, "client deploy/web:http", 0, &[ARRIVES])?;
-    kubectl_runs_and_completes_it(&test)
+    kubectl_runs_and_completes_it(&test, "skep")?;
+    kubectl_runs_and_completes_it(&test, "kubectl-skep")
 }
 
-fn kubectl_runs_and_completes_it(test: &TestFleet) -> Result<()> {
+fn kubectl_runs_and_completes_it(test: &TestFleet, binary: &str) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let skep = test.fleet.skep_command(&[]);
+    let binary = std::path::Path::new(skep.get_program()).with_file_name(binary);
     for link in ["kubectl-skep", "kubectl_complete-skep"] {
-        symlink(skep.get_program(), dir.path().join(link))?;
+        symlink(&binary, dir.path().join(link))?;
     }
     for (line, part) in [
         ("skep explain --cluster client svc/web", ARRIVES),

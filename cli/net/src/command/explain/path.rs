@@ -1,0 +1,162 @@
+//! Follows a connection from node to node, and asks the API server why it fails.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use futures::{StreamExt as _, stream};
+use skep_inspect::v1;
+
+use super::leg::Leg;
+use crate::command::check::why_no_backend;
+use crate::output::printer::warn;
+use crate::query::context::Context;
+use crate::transport::source::Source;
+use crate::transport::timeout::timeout_or;
+
+/// The addresses of a name or a workload that `skep net explain` follows. It counts the others.
+#[doc(alias = "limit")]
+pub(super) const EXPLAINED_ADDRESSES_MAX: usize = 8;
+/// Bounds the nodes on a packet's path: those of the client, the frontend and the backend.
+const NODES_MAX: usize = 4;
+/// A node loads a copy of its programs for each question, which takes seconds if it is busy.
+const NODE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The other backends that are followed at a time.
+const CONCURRENCY: usize = 8;
+/// The reasons that a mistake in a Service or its pods may have caused.
+pub(super) const SERVICE_REASONS: [&str; 3] = ["no_backend", "no_local_backend", "not_listening"];
+
+/// Follows a connection to the first target. Of the other targets and backends, only the final
+/// outcome is kept.
+pub(super) async fn connect(
+    cx: &Context,
+    node: &Source,
+    source: &str,
+    targets: &[String],
+    without_socket: bool,
+) -> Result<Vec<Leg>> {
+    let question = |to: &str| v1::ExplainRequest {
+        source: source.to_owned(),
+        destination: to.to_owned(),
+        without_socket,
+    };
+
+    let Some((first, rest)) = targets.split_first() else {
+        return Ok(Vec::new());
+    };
+    let mut answers = follow(cx, node, &question(first)).await?;
+
+    for target in rest {
+        answers[0]
+            .others
+            .extend(ask(node, &question(target)).await?.outcome);
+    }
+
+    let finish = async |other: &mut v1::Outcome| {
+        if let Some(end) = ask_next_nodes(cx, Some(other))
+            .await
+            .pop()
+            .and_then(|answer| answer.outcome)
+        {
+            *other = end;
+        }
+    };
+
+    let others = answers
+        .iter_mut()
+        .flat_map(|answer| &mut answer.others)
+        .map(finish);
+    stream::iter(others)
+        .buffer_unordered(CONCURRENCY)
+        .count()
+        .await;
+    Ok(answers.into_iter().map(Leg::from).collect())
+}
+
+/// Asks a node, then the following nodes on the packet's path.
+pub(super) async fn follow(
+    cx: &Context,
+    node: &Source,
+    question: &v1::ExplainRequest,
+) -> Result<Vec<v1::Explanation>> {
+    let answer = ask(node, question).await?;
+    let further = ask_next_nodes(cx, answer.outcome.as_ref()).await;
+    Ok(std::iter::once(answer).chain(further).collect())
+}
+
+/// Asks the nodes that follow an outcome, until one is unreachable.
+async fn ask_next_nodes(cx: &Context, first: Option<&v1::Outcome>) -> Vec<v1::Explanation> {
+    let mut answers: Vec<v1::Explanation> = Vec::new();
+    while answers.len() + 1 < NODES_MAX
+        && let Some(outcome) = answers
+            .last()
+            .map_or(first, |answer| answer.outcome.as_ref())
+            .cloned()
+        && let Some(question) = outcome.question.filter(|_| !outcome.next.is_empty())
+    {
+        let asked = async { ask(&cx.node(&outcome.next).await?, &question).await };
+        let timeout = timeout_or(NODE_TIMEOUT);
+        match tokio::time::timeout(timeout, asked)
+            .await
+            .context("it is not responding")
+            .flatten()
+        {
+            Ok(answer) => answers.push(answer),
+            // The last response tells the user how to continue.
+            Err(error) => {
+                warn(&format!(
+                    "failed to query node {}: {}",
+                    outcome.next.escape_debug(),
+                    crate::describe(&error)
+                ));
+                break;
+            }
+        }
+    }
+    answers
+}
+
+async fn ask(node: &Source, question: &v1::ExplainRequest) -> Result<v1::Explanation> {
+    let source = question.source.as_str();
+    let destination = question.destination.as_str();
+    let without_socket = if question.without_socket {
+        "true"
+    } else {
+        "false"
+    };
+
+    node.get(
+        "explain",
+        &[
+            ("source", source),
+            ("destination", destination),
+            ("without_socket", without_socket),
+        ],
+    )
+    .await
+}
+
+/// Diagnoses a Service if that may explain one of the outcomes.
+pub(super) async fn add_causes(cx: &Context, legs: &mut [Leg], service: &str) {
+    let mut outcomes = legs
+        .iter()
+        .flat_map(|leg| leg.answer.outcome.iter().chain(&leg.answer.others));
+    if outcomes.any(|outcome| SERVICE_REASONS.contains(&outcome.reason.as_str()))
+        && let Some(last) = legs.last_mut()
+    {
+        last.causes.extend(causes(cx, service).await);
+    }
+}
+
+/// The mistakes in the Service with whose `namespace/name` a text begins.
+pub(super) async fn causes(cx: &Context, text: &str) -> Vec<String> {
+    let service = text
+        .split([':', ',', ' '])
+        .next()
+        .and_then(|name| name.split_once('/'));
+    let (Ok(api), Some((namespace, name))) = (cx.client(), service) else {
+        return Vec::new();
+    };
+    tokio::time::timeout(NODE_TIMEOUT, why_no_backend(&api, namespace, name))
+        .await
+        .unwrap_or_default()
+}

@@ -1,0 +1,141 @@
+//! `skep net flows`: streams connections, refusals and drops.
+
+use std::process::ExitCode;
+
+use anyhow::{Result, bail, ensure};
+use futures::{StreamExt as _, TryStreamExt as _};
+use skep_inspect::v1;
+
+use crate::output::filter::Filter;
+use crate::output::printer::Printer;
+use crate::query::context::Context;
+use crate::query::flows::Merged;
+use crate::table::flow::line;
+use crate::transport::flows::{Batches, history};
+use crate::transport::source::Source;
+
+const FLOWS: &str = "\
+Examples:
+  skep net flows --service default/web                 clients of a Service, with connect latency
+  skep net flows --verdict refused,dropped             failed connections on this node
+  skep net flows --since 10m --verdict dropped         without anybody having watched
+  skep net flows --cluster --pod default/web-0 -o json
+
+A connection is reported by the client's node, or by the node where it enters the cluster. Policy drops
+are reported by the pod's node. A `lost` line counts the events that overflowed the buffer.
+
+REASON of refusals: no_backend, unknown_port (the Service does not have it), reset or port_unreachable
+(nothing listens at the backend), unanswered. REASON of drops: as in `skep net drops`; kernel_* are the
+kernel's own, such as kernel_netfilter_drop; wake_denied is a policy's, for a Service that sleeps.";
+
+/// Arguments of `skep net flows`.
+#[derive(clap::Args)]
+#[command(after_help = FLOWS)]
+pub(crate) struct FlowsArgs {
+    /// Only these verdicts: forwarded, refused, dropped, waiting (for a Service to wake), or
+    /// audited for the connections that a policy in audit mode would deny.
+    #[arg(long, value_delimiter = ',', value_name = "VERDICT")]
+    verdict: Vec<String>,
+    /// Show what happened in this time, e.g. 10m, and exit. Similar flows share a line.
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    pub(crate) since: Option<u32>,
+}
+
+/// Prints the flows of the chosen node, or of all nodes in time order.
+///
+/// # Errors
+/// No node answers, or all have stopped.
+pub(crate) async fn run(cx: &Context, args: &FlowsArgs) -> Result<ExitCode> {
+    let out = &cx.out;
+    let wanted = v1::WatchFlowsRequest {
+        since_s: args.since.unwrap_or(0),
+        ..out.flows(&args.verdict)
+    };
+
+    let watch = async |source: &Source| {
+        anyhow::Ok(selected(
+            source.watch_flows(wanted.clone()).await?,
+            out.filter(),
+        ))
+    };
+
+    if args.since.is_some() {
+        let nodes = cx
+            .each(async |source| history(watch(source).await?).await)
+            .await?;
+        let mut events: Vec<_> = nodes.into_iter().flat_map(|(_, events)| events).collect();
+        events.sort_by(|a, b| a.time.cmp(&b.time));
+        return out
+            .lines(&out.sorted(events)?, |event| line(event, cx.is_cluster()))
+            .map(|_| ExitCode::SUCCESS);
+    }
+
+    ensure!(
+        !out.is_sorted(),
+        "a stream cannot be sorted: add --since, or omit --sort-by"
+    );
+    match cx.chosen().await? {
+        Some(source) => follow(watch(&source).await?, out).await,
+        None => merge(cx.each(watch).await?, out).await,
+    }
+}
+
+/// Applies the filters that nodes do not evaluate.
+fn selected(batches: Batches, filter: &Filter) -> Batches {
+    if filter.selections.is_empty() {
+        return batches;
+    }
+    let filter = filter.clone();
+    let select = move |mut events: Vec<v1::FlowEvent>| {
+        events.retain(|event| {
+            event.lost.is_some()
+                || serde_json::to_value(event).is_ok_and(|row| filter.selects(&row))
+        });
+        events
+    };
+    batches.map_ok(select).boxed()
+}
+
+/// Parses a duration into whole seconds, at least 1.
+pub(crate) fn seconds(text: &str) -> Result<u32, skep_flags::Error> {
+    Ok(skep_flags::duration(text)?
+        .as_secs()
+        .clamp(1, u32::MAX.into()) as u32)
+}
+
+/// Prints the events of one node until the user interrupts.
+///
+/// # Errors
+/// The node stops.
+async fn follow(mut batches: Batches, out: &Printer) -> Result<ExitCode> {
+    loop {
+        let batch = tokio::select! {
+            _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
+            batch = batches.next() => batch,
+        };
+        let Some(batch) = batch else {
+            bail!("the node stopped")
+        };
+        if !out.lines(&batch?, |event| line(event, false))? {
+            return Ok(ExitCode::SUCCESS);
+        }
+    }
+}
+
+/// Prints the events of several nodes in time order until interrupted. A node that stops is
+/// reported, and the others continue.
+///
+/// # Errors
+/// The last node has stopped.
+async fn merge(nodes: Vec<(String, Batches)>, out: &Printer) -> Result<ExitCode> {
+    let mut merged = Merged::new(nodes);
+    loop {
+        let events = tokio::select! {
+            _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
+            events = merged.next() => events?,
+        };
+        if !out.lines(&events, |event| line(event, true))? {
+            return Ok(ExitCode::SUCCESS);
+        }
+    }
+}

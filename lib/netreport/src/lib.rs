@@ -1,0 +1,8 @@
+//! The JSON that the control plane and the nodes' DNS servers send to `skep net`.
+//!
+//! It is apart from its senders, so that the client depends on none of them (ADR 415).
+
+#![forbid(unsafe_code)]
+
+pub mod dns;
+pub mod server;
