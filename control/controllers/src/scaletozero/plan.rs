@@ -206,9 +206,11 @@ fn plan_release(observed: &Observed, replicas: i32, plan: Plan) -> Plan {
             .any(|(_, reason, _)| *reason == "WakeTimedOut")
         || members().all(|it| it.state.phase == Phase::Awake);
     // The Deployment's controller would undo this if it still knew the workload at zero.
-    let falls_back = replicas > 0 && is_needed && release.is_observed && !observed.is_paused();
+    let is_due = replicas > 0 && is_needed && !observed.is_paused();
+    let falls_back = is_due && release.is_observed;
     Plan {
         falls_back,
+        again_in_s: (is_due && !falls_back).then_some(1).or(plan.again_in_s),
         before: release.before.clone().filter(|_| !falls_back),
         ..plan
     }

@@ -83,11 +83,13 @@ pub(crate) async fn run(context: Context, addon: Option<ScaleToZeroAddon>) {
         &controller.deployments,
         DEPLOYMENTS,
         &controller.by_workload,
+        |it| it.status.as_ref()?.observed_generation,
     );
     triggers.follow_workloads(
         &controller.stateful_sets,
         STATEFUL_SETS,
         &controller.by_workload,
+        |it| it.status.as_ref()?.observed_generation,
     );
 
     let _exported = export_metrics(&services);
@@ -464,6 +466,7 @@ impl Triggers {
         workloads: &Objects<K>,
         resource: &'static str,
         by_workload: &Index<Service>,
+        observed: fn(&K) -> Option<i64>,
     ) {
         let queue = self.queue.clone();
         let by_workload = by_workload.clone();
@@ -471,6 +474,12 @@ impl Triggers {
             let Some(object) = change.latest().map(Arc::as_ref) else {
                 return;
             };
+            // The counts of pods change often during a wake, and the slices tell of those too.
+            let generations = |it: &K| (it.meta().generation, observed(it));
+            if change.old.as_deref().map(generations) == change.new.as_deref().map(generations) {
+                return;
+            }
+
             let key = ObjectKey::new(namespace(object), &format!("{resource}/{}", name(object)));
             if by_workload.len(&key.to_string()) > 0 {
                 queue.add(key, resource);

@@ -296,7 +296,8 @@ fn the_previous_release_starts_when_a_client_waits_or_the_new_one_is_late() {
     let mut called = released_during_sleep();
     called.release.is_observed = false;
     called.members[0].state.wake_requested = Some(called.now);
-    assert!(!called.step(0, None).falls_back);
+    let plan = called.step(0, None);
+    assert_eq!((plan.falls_back, plan.again_in_s), (false, Some(1)));
     called.release.is_observed = true;
     assert!(called.step(0, None).falls_back);
 }
