@@ -8,6 +8,7 @@ pub(super) mod endpoint;
 pub(super) mod flow;
 pub(super) mod maglev;
 pub(super) mod node;
+pub(super) mod path;
 pub(super) mod policy;
 pub(super) mod service;
 pub(super) mod status;

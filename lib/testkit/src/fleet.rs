@@ -311,6 +311,14 @@ impl Fleet {
         self.switch().isolate(self.record.number(node)?)
     }
 
+    /// Drops the packets between hosts that match a condition of nftables, until [`Fleet::heal`].
+    ///
+    /// # Errors
+    /// `nft` fails.
+    pub fn drop_if(&self, condition: &str) -> Result<()> {
+        self.switch().drop_if(condition)
+    }
+
     /// Starts kube-proxy in nftables mode on the [router](Fleet::router), with routes to all pods
     /// and to the Service at `target`, which is `ADDRESS:PORT`.
     ///

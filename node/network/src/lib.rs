@@ -24,8 +24,9 @@
 //! Channels: each loop reads the replica of the network stream in [`Watches`]. Those for Services,
 //! policy and routing mark the revisions that they have written. Notices reach the writer of
 //! Events through a fair queue. `watch` channels hold the latest value of everything else: the
-//! pods' attachments, the node's addresses, the state of XDP, and the addresses of load balancers,
-//! which go from the service loop to the announcements and on to BGP.
+//! pods' attachments, the node's addresses, the state of XDP, the other nodes and the paths to
+//! them, and the addresses of load balancers, which go from the service loop to the announcements
+//! and on to BGP.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
@@ -55,6 +56,7 @@ mod node_ports;
 mod options;
 mod outliers;
 mod own_node;
+mod paths;
 mod policy;
 mod proxy;
 mod proxy_health;

@@ -36,7 +36,7 @@ use crate::settings::Serve;
 use crate::watches::Watches;
 use crate::xdp::{XdpIntervals, XdpLoop};
 use crate::{
-    bgp, conntrack, dns, floods, host_ports, outliers, own_node, policy, proxy_health,
+    bgp, conntrack, dns, floods, host_ports, outliers, own_node, paths, policy, proxy_health,
     service_watches, services, sleep, stale,
 };
 
@@ -57,6 +57,7 @@ const LOOPS: &[Loop] = &[
     // A service proxy does not watch all Nodes, so proxies cannot agree on who writes Events.
     Loop::new("events", POLICY, start_events),
     Loop::new("routing", CNI, start_routing),
+    Loop::new("paths", CNI, start_paths),
     Loop::new("announcements", CNI, start_announcements),
     Loop::new("bgp", CNI, start_bgp),
     Loop::new("stale-sockets", ALL, start_stale_sockets),
@@ -255,6 +256,7 @@ fn start_routing(wiring: &mut Wiring<'_>) -> Result<()> {
     let network = wiring.node.network()?;
     let client = wiring.client.clone();
     let wireguard = wiring.node.wireguard.clone();
+    let paths = Arc::clone(&wiring.node.paths);
     let nodes = wiring.watches()?.replica.reader(&[Kind::Node]);
 
     wiring.spawn(move |stop| {
@@ -264,9 +266,24 @@ fn start_routing(wiring: &mut Wiring<'_>) -> Result<()> {
             Arc::clone(&datapath),
             Arc::clone(&network),
             encryptor,
+            Arc::clone(&paths),
             client.clone(),
         );
         routing.run(nodes.items(), stop)
+    });
+    Ok(())
+}
+
+fn start_paths(wiring: &mut Wiring<'_>) -> Result<()> {
+    if wiring.options.settings.no_path_probes {
+        return Ok(());
+    }
+    let full_size = wiring.node.network()?.mtu() + wiring.options.overhead();
+    let paths = Arc::clone(&wiring.node.paths);
+    paths.register_metrics();
+
+    wiring.spawn(move |stop| {
+        stop.run_until_cancelled_owned(paths::run(Arc::clone(&paths), full_size))
     });
     Ok(())
 }

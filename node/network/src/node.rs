@@ -18,6 +18,7 @@ use crate::endpoints::PodEndpoints;
 use crate::interfaces::Interfaces;
 use crate::kube_proxy::{DefaultAlgorithm, Objections, StandIn};
 use crate::options::Options;
+use crate::paths::Paths;
 use crate::policy::PolicyTables;
 use crate::proxy_health::ProxyHealth;
 use crate::services::ServiceTables;
@@ -40,6 +41,7 @@ pub struct NodeNetwork {
     pub(crate) objections: Objections,
     pub(crate) stand_in: Arc<StandIn>,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) paths: Arc<Paths>,
     pub(crate) xdp: watch::Sender<v1::Xdp>,
     datapath: Option<Arc<Datapath>>,
     interfaces: Option<Arc<Interfaces>>,
@@ -82,6 +84,7 @@ impl NodeNetwork {
             policy_timing: Arc::default(),
             health,
             peers: Arc::default(),
+            paths: Arc::default(),
             xdp: watch::Sender::default(),
             datapath: None,
             interfaces: None,
@@ -272,6 +275,7 @@ impl NodeNetwork {
         .with_dns(dns::server_dir(&self.options))
         .with_traffic(traffic)
         .with_xdp(self.xdp.subscribe())
+        .with_paths(self.paths.measured.subscribe())
         .with_wireguard(self.wireguard.clone());
         if self.options.mode.has_pod_network() {
             inspect = inspect.with_bgp(Arc::clone(&self.peers) as _);

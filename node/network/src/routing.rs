@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::encryption::Encryptor;
 use crate::inputs::{Inputs, Listing, Update};
 use crate::options::Options;
+use crate::paths::Paths;
 use crate::snat;
 
 /// The interval of checks while WireGuard awaits a handshake, and their number after a change.
@@ -101,6 +102,7 @@ pub(crate) struct Routing {
     datapath: Arc<Datapath>,
     network: Arc<Network>,
     encryptor: Encryptor,
+    paths: Arc<Paths>,
     api: Api<Node>,
     nodes: Nodes,
     /// The addresses that were free for SNAT at the last write.
@@ -119,6 +121,7 @@ impl Routing {
         datapath: Arc<Datapath>,
         network: Arc<Network>,
         encryptor: Encryptor,
+        paths: Arc<Paths>,
         client: kube::Client,
     ) -> Self {
         Routing {
@@ -126,6 +129,7 @@ impl Routing {
             datapath,
             network,
             encryptor,
+            paths,
             api: Api::all(client),
             snat_prefixes: Vec::new(),
             problems: Vec::new(),
@@ -266,6 +270,7 @@ impl Routing {
             tracing::warn!(problem, "no route to a node");
         }
         self.problems = spec.problems;
+        self.paths.set_peers(&options.name, &spec.remotes);
 
         self.snat_prefixes = self.network.snat_prefixes();
         snat::retain_free(&mut spec.snat, own, &self.snat_prefixes);

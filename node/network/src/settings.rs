@@ -86,6 +86,9 @@ pub struct NetworkSettings {
     /// Do not count the bytes of connections for `skep net traffic`, metrics and the dashboard.
     #[arg(long)]
     pub no_traffic_accounting: bool,
+    /// Do not ping other nodes to measure loss, latency and the path MTU.
+    #[arg(long)]
+    pub no_path_probes: bool,
     /// Sizes of eBPF maps, e.g. AFFINITY=100000. Existing maps keep theirs until a reboot.
     #[arg(long, value_name = "MAP=ENTRIES,...")]
     pub bpf_map_sizes: Option<MapSizes>,

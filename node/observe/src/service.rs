@@ -55,6 +55,7 @@ pub struct InspectService {
     dns_dir: Option<PathBuf>,
     wireguard: Option<Arc<WireGuard>>,
     xdp: Option<watch::Receiver<v1::Xdp>>,
+    paths: Option<watch::Receiver<Vec<v1::Path>>>,
     /// One search for connections at a time, because tenants can cause them.
     observing: Arc<Mutex<()>>,
 }
@@ -100,6 +101,7 @@ impl InspectService {
             dns_dir: None,
             wireguard: None,
             xdp: None,
+            paths: None,
             observing: Arc::default(),
         }
     }
@@ -147,6 +149,20 @@ impl InspectService {
             xdp: Some(xdp),
             ..self
         }
+    }
+
+    /// Also shows the paths to other nodes.
+    #[must_use]
+    pub fn with_paths(self, paths: watch::Receiver<Vec<v1::Path>>) -> Self {
+        Self {
+            paths: Some(paths),
+            ..self
+        }
+    }
+
+    fn paths(&self) -> Vec<v1::Path> {
+        let paths = self.paths.as_ref().map(|it| it.borrow().clone());
+        paths.unwrap_or_default()
     }
 
     pub(crate) fn node(&self) -> &str {
@@ -205,6 +221,7 @@ impl InspectService {
             programming: Some(self.programming.summary()),
             policy: Some(self.policy.summary()),
             xdp: self.xdp.as_ref().map(|xdp| xdp.borrow().clone()),
+            paths: self.paths(),
             ..tables
         })
     }
@@ -396,6 +413,7 @@ impl InspectService {
             }
             "service-stats" => json(&self.read_counted(read::service_stats).await?),
             "activity" => json(&self.activity(query.get("service"))),
+            "paths" => json(&self.paths()),
             "route" => json(&self.routes().await?),
             "bgp" => json(&Vec::from_iter(
                 self.bgp.iter().flat_map(|bgp| bgp.sessions()),

@@ -21,7 +21,8 @@ const END_TO_END: [&str; 7] = [
     "test(/^(clock|clouds|conntrack|http_proxy)::/) | test(/^policy_preview::a_(node_)?policy/) | test(dns::every_pod) \
      | test(ingress::auth_urls_reach)",
     // These need another network.
-    "test(/^balancing::(tiers|weights)/) | test(/^fleet::(pods_reach_each_other_through|a_cluster_of_ipv6)/)",
+    "test(/^(balancing::(tiers|weights)|paths::)/) \
+     | test(/^fleet::(pods_reach_each_other_through|a_cluster_of_ipv6)/)",
 ];
 
 const FUZZER: &str = "package(skep-fuzz-objects) & test(generated_objects_disturb_nobody)";

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use skep_inspect::v1;
 
+use super::path::paths;
 use crate::output::cell::{count, or_dash};
 use crate::output::merge::Row;
 use crate::output::text::{Text, printable, table};
@@ -15,7 +16,7 @@ impl Row for v1::Counter {
 
 impl Row for v1::Status {}
 
-/// One line for each node.
+/// One line for each node, and the paths between them.
 pub(crate) fn statuses(rows: &[v1::Status]) -> Text {
     let row = |one: &v1::Status| {
         let drops = one
@@ -41,7 +42,7 @@ pub(crate) fn statuses(rows: &[v1::Status]) -> Text {
         ]
     };
 
-    table(
+    let nodes = table(
         &[
             "NODE",
             "VERSION",
@@ -53,7 +54,8 @@ pub(crate) fn statuses(rows: &[v1::Status]) -> Text {
             "CHANGE-P99",
         ],
         rows.iter().map(row),
-    )
+    );
+    Text::Plain(format!("{}\n{}", nodes.render(false), paths(rows)))
 }
 
 pub(crate) fn status(status: &v1::Status) -> Text {
@@ -103,6 +105,8 @@ pub(crate) fn status(status: &v1::Status) -> Text {
         }
         let _ = writeln!(out);
     }
+
+    out += &paths(std::slice::from_ref(status));
 
     let counters = table(
         &["COUNTER", "PACKETS", "BYTES"],

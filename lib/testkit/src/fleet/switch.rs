@@ -128,6 +128,10 @@ impl Switch {
         ["iifname", "oifname"].into_iter().try_for_each(rule)
     }
 
+    pub(super) fn drop_if(&self, condition: &str) -> Result<()> {
+        self.nft(&format!("add rule bridge skep cuts {condition} drop"))
+    }
+
     pub(super) fn heal(&self) -> Result<()> {
         self.nft("flush chain bridge skep cuts")
     }

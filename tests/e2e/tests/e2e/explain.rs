@@ -12,7 +12,7 @@ use crate::fleet::wait_ready;
 const ARRIVES: &str = "forwarded to default/web-";
 
 /// Waits for an explanation with an exit code and all of `parts`.
-fn explains(test: &TestFleet, question: &str, code: i32, parts: &[&str]) -> Result<()> {
+pub(crate) fn explains(test: &TestFleet, question: &str, code: i32, parts: &[&str]) -> Result<()> {
     let mut text = String::new();
     let waited = wait_until(question, WITHIN, || {
         let output = test

@@ -40,6 +40,7 @@ mod node;
 mod node_limits;
 mod operators;
 mod outage;
+mod paths;
 mod pods;
 mod policy_preview;
 mod port_ranges;

@@ -60,7 +60,7 @@ pub(super) fn exit_code(legs: &[Leg]) -> ExitCode {
         .last()
         .and_then(|leg| leg.answer.outcome.as_ref()?.question.as_ref())
     {
-        _ if !legs.iter().all(passes) => ExitCode::FAILURE,
+        _ if !legs.iter().all(|leg| passes(leg) && leg.causes.is_empty()) => ExitCode::FAILURE,
         Some(_) => ExitCode::from(EXIT_PARTIAL),
         None => ExitCode::SUCCESS,
     }

@@ -10,6 +10,7 @@ use super::leg::Leg;
 use crate::command::check::why_no_backend;
 use crate::output::printer::warn;
 use crate::query::context::Context;
+use crate::table::path::fault;
 use crate::transport::source::Source;
 use crate::transport::timeout::timeout_or;
 
@@ -51,6 +52,19 @@ pub(super) async fn connect(
             .extend(ask(node, &question(target)).await?.outcome);
     }
 
+    // The outcomes of the other backends are about to lose their next node.
+    let mut faults = Vec::new();
+    for (index, answer) in answers.iter().enumerate() {
+        let source = match index {
+            0 => Ok(node.clone()),
+            _ if next_nodes(answer).next().is_none() => break,
+            _ => cx.node(&answer.node).await,
+        };
+        if let Ok(source) = source {
+            faults.extend(path_faults(&source, answer).await);
+        }
+    }
+
     let finish = async |other: &mut v1::Outcome| {
         if let Some(end) = ask_next_nodes(cx, Some(other))
             .await
@@ -69,7 +83,30 @@ pub(super) async fn connect(
         .buffer_unordered(CONCURRENCY)
         .count()
         .await;
-    Ok(answers.into_iter().map(Leg::from).collect())
+
+    let mut legs = Vec::from_iter(answers.into_iter().map(Leg::from));
+    if let Some(last) = legs.last_mut() {
+        last.causes.extend(faults);
+    }
+    Ok(legs)
+}
+
+fn next_nodes(answer: &v1::Explanation) -> impl Iterator<Item = &String> {
+    let outcomes = answer.outcome.iter().chain(&answer.others);
+    outcomes.map(|it| &it.next).filter(|it| !it.is_empty())
+}
+
+/// What a node's probes have found on the paths to the nodes that come next.
+async fn path_faults(node: &Source, answer: &v1::Explanation) -> Vec<String> {
+    if node.is_tenant() || next_nodes(answer).next().is_none() {
+        return Vec::new();
+    }
+    // An older node has no probes.
+    let paths: Vec<v1::Path> = node.get("paths", &[]).await.unwrap_or_default();
+    let taken = paths
+        .iter()
+        .filter(|path| next_nodes(answer).any(|next| *next == path.peer));
+    taken.filter_map(|path| fault(&answer.node, path)).collect()
 }
 
 /// Asks a node, then the following nodes on the packet's path.
