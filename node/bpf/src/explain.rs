@@ -15,6 +15,7 @@ mod trial;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
 
 use skep_abi::{
@@ -27,6 +28,7 @@ use skep_tables::{MapEntry, Show};
 use crate::error::Error;
 use crate::explain::socket::Connected;
 use crate::explain::trial::Trial;
+pub use crate::explain::trial::TrialCache;
 use crate::inspect::Inspector;
 use crate::kernel::interface::mac_addresses;
 use crate::kernel::mapped::MappedRows;
@@ -58,6 +60,8 @@ pub struct ExplainContext {
     /// Whether test runs get a small, empty connection table instead of a copy. They still show a
     /// share that is used up, but neither a lack of source ports nor a client's sessions.
     pub omits_connections: bool,
+    /// The programs of an earlier explanation.
+    pub cache: Arc<TrialCache>,
 }
 
 /// The answer.
@@ -131,7 +135,7 @@ impl Verdict {
 /// Explains connections.
 pub struct Explainer<'a> {
     kernel: &'a Inspector,
-    trial: Trial,
+    trial: Arc<Trial>,
     rows: MappedRows<Backend>,
     tables: MappedRows<MaglevRow>,
     config: Config,
@@ -164,7 +168,7 @@ impl Origin {
 }
 
 impl<'a> Explainer<'a> {
-    /// Loads the copy of the programs. Call it, and [`Explainer::explain`], in the node's network
+    /// Prepares the copy of the programs. Call it, and [`Explainer::explain`], in the node's network
     /// namespace.
     ///
     /// # Errors
@@ -176,7 +180,7 @@ impl<'a> Explainer<'a> {
         let tables = MappedRows::open(&kernel.pins, &MAGLEV, false)?;
         Ok(Self {
             kernel,
-            trial: Trial::open(kernel, around.omits_connections)?,
+            trial: around.cache.get(kernel, around.omits_connections)?,
             rows,
             tables,
             config,

@@ -51,7 +51,9 @@ pub use datapath::watch::FlowEvents;
 pub use datapath::xdp::XdpState;
 pub use datapath::{Applied, Datapath};
 pub use error::Error;
-pub use explain::{ExplainContext, Explainer, Explanation, Outcome, Question, Step, Verdict};
+pub use explain::{
+    ExplainContext, Explainer, Explanation, Outcome, Question, Step, TrialCache, Verdict,
+};
 pub use inspect::affinity::AffinityRow;
 pub use inspect::balance::{Location, Open, OpenConnections};
 pub use inspect::capture::{CapturedPacket, PacketCapture};

@@ -6,9 +6,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use skep_bpf::{Datapath, DebugLines, Error, ExplainContext, Inspector, OpenConnections};
+use futures::{FutureExt as _, StreamExt as _};
+use skep_bpf::{
+    Datapath, DebugLines, Error, ExplainContext, Inspector, OpenConnections, TrialCache,
+};
 use skep_cni::{Network, WireGuard};
 use skep_inspect::{Preflight, TrafficRow};
 use skep_netmodel::Observed;
@@ -30,6 +32,9 @@ use crate::{encryption, read, v1};
 /// Debug lines that wait for a slow client. When this is full, the programs' buffer drops the
 /// oldest lines.
 const LINES_QUEUED_MAX: usize = 256;
+
+/// How long the copy of the programs for `explain` stays loaded.
+const TRIAL_LIFETIME: Duration = Duration::from_mins(5);
 
 /// The node's BGP speaker.
 pub trait Bgp: Send + Sync {
@@ -58,6 +63,8 @@ pub struct InspectService {
     paths: Option<watch::Receiver<Vec<v1::Path>>>,
     /// One search for connections at a time, because tenants can cause them.
     observing: Arc<Mutex<()>>,
+    /// For explanations with and without connections. Each copy serves one at a time.
+    trials: [Arc<Mutex<Weak<TrialCache>>>; 2],
 }
 
 impl std::fmt::Debug for InspectService {
@@ -103,6 +110,7 @@ impl InspectService {
             xdp: None,
             paths: None,
             observing: Arc::default(),
+            trials: Default::default(),
         }
     }
 
@@ -473,8 +481,11 @@ impl InspectService {
     ) -> Result<v1::Explanation, Status> {
         let datapath = self.datapath()?;
         let verifiers = self.verifiers.clone();
+        let trial = Arc::clone(&self.trials[usize::from(omits_connections)]);
+        let mut turn = trial.lock_owned().await;
         let mut context = ExplainContext {
             omits_connections,
+            cache: ensure_cache(&mut turn),
             ..ExplainContext::default()
         };
         if let Some(network) = self.network.as_ref().and_then(Weak::upgrade) {
@@ -502,7 +513,10 @@ impl InspectService {
                 .collect()
         };
 
-        let answer = blocking(move || explain(&datapath.inspect(), &context, &find_pod, &request));
+        let answer = blocking(move || {
+            let _turn = turn;
+            explain(&datapath.inspect(), &context, &find_pod, &request)
+        });
         match answer.await? {
             Ok(answer) => Ok(v1::Explanation {
                 node: self.node.clone(),
@@ -528,6 +542,17 @@ impl InspectService {
         repaired.await?.map_err(|error| failed(&error))?;
         self.differences().await
     }
+}
+
+/// A new cache belongs to a timer, and so ends with it.
+fn ensure_cache(kept: &mut Weak<TrialCache>) -> Arc<TrialCache> {
+    kept.upgrade().unwrap_or_else(|| {
+        let cache = Arc::<TrialCache>::default();
+        *kept = Arc::downgrade(&cache);
+        let owned = Arc::clone(&cache);
+        tokio::spawn(tokio::time::sleep(TRIAL_LIFETIME).map(move |()| drop(owned)));
+        cache
+    })
 }
 
 #[tonic::async_trait]

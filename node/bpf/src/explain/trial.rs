@@ -4,16 +4,20 @@
 //! write: connections, affinity, counters and the like. A test run thus decides as the
 //! attached program does, without affecting any connection. A simulation would be a second
 //! datapath, and go stale. Each map's declaration says whether it is shared or private.
+//!
+//! The verifier takes about a second for the copy, so a [`TrialCache`] uses it again.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use parking_lot::Mutex;
 use skep_abi::{
-    AFFINITY, Affinity, AffinityKey, CONFIG, CONNTRACK, CT_BUCKETS, CT_COUNTS, ConfigFlags,
-    Counter, CtBucket, CtRow, CtSeed, InExplain, LRU_SLOTS, MAPS, METRICS, MapKind, MapSpec,
+    AFFINITY, Affinity, AffinityKey, CONFIG, CONNTRACK, CT_BUCKETS, CT_COUNTS, Config, ConfigFlags,
+    Counter, CtBucket, CtCounts, CtRow, InExplain, LRU_SLOTS, MAPS, METRICS, MapKind, MapSpec,
     Metric, SESSIONS, Tuple, XDP_DEVICES, XdpDevice,
 };
 use skep_logic::Position;
@@ -42,20 +46,50 @@ const EMPTY_ENTRIES: u32 = 4_096;
 /// The same for each CPU, of which an LRU map sets 128 aside.
 const EMPTY_ENTRIES_PER_CPU: u32 = 256;
 
+/// Nothing empties a copy's ring buffers, so it is replaced long before they are full.
+const USES_MAX: u32 = 100;
+
 static NUMBER: AtomicU32 = AtomicU32::new(0);
+
+/// The last copy of the programs. It keeps a connection table of the node's size in memory.
+#[derive(Debug, Default)]
+pub struct TrialCache(Mutex<Option<Arc<Trial>>>);
 
 /// The copy.
 #[derive(Debug)]
 pub(crate) struct Trial {
     programs: Programs,
+    recipe: Recipe,
+    uses: u32,
+    private: Vec<RawMap>,
     /// A device with the XDP program, by the external interface that it receives for.
     xdp_devices: BTreeMap<u32, XdpDevice>,
     cpus: usize,
     metrics: Table<u32, Counter>,
-    ct_seed: CtSeed,
+    config: Table<u32, Config>,
+    ct_counts: MappedRows<CtCounts>,
     ct_buckets: MappedRows<CtBucket>,
     ct_rows: MappedRows<CtRow>,
     pub(crate) affinity: Table<AffinityKey, Affinity>,
+}
+
+/// All that is fixed once the programs are loaded.
+#[derive(Debug, PartialEq, Eq)]
+struct Recipe {
+    maps: Vec<(&'static MapSpec, Source)>,
+    pods: Pods,
+    has_xdp: bool,
+}
+
+/// What test runs use in place of a map of the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    /// The map itself, which has this ID until it is replaced by a larger one.
+    Shared(u32),
+    /// A private map of this size, with the node's entries.
+    Copied(u32),
+    /// An empty one of this size.
+    Empty(u32),
 }
 
 /// Result of a test run.
@@ -67,43 +101,104 @@ pub(crate) struct Ran {
     pub(crate) counted: Vec<Metric>,
 }
 
-impl Trial {
-    /// Loads the programs. See [`crate::ExplainContext::omits_connections`].
+impl TrialCache {
+    /// A copy in the node's present state. See [`crate::ExplainContext::omits_connections`].
     ///
     /// # Errors
     /// The kernel rejects a map or a program.
-    pub(crate) fn open(kernel: &Inspector, omits_connections: bool) -> Result<Self, Error> {
-        // The programs keep their maps, so the pins are only needed for loading.
-        let dir = Dir::create(kernel.pins.dir())?;
-        let pins = Pins::new(&dir.0);
-        for spec in MAPS.iter().filter(|spec| spec.kind != MapKind::SkStorage) {
-            let map = for_trial(kernel, spec, omits_connections)?;
-            sys::pin(map.as_fd(), &pins.map(spec))
-                .context(|| format!("pin a copy of map {}", spec.name))?;
-        }
-        adapt_config(&pins)?;
+    pub(crate) fn get(
+        &self,
+        kernel: &Inspector,
+        omits_connections: bool,
+    ) -> Result<Arc<Trial>, Error> {
         let xdp_devices = attached_xdp_devices(kernel)?;
-        let is_needed = |name: &str| {
-            PROGRAMS.contains(&name) || (name == XDP_PROGRAM && !xdp_devices.is_empty())
+        let recipe = Recipe::of(kernel, omits_connections, !xdp_devices.is_empty())?;
+        let last = self.0.lock().take().and_then(Arc::into_inner);
+        let mut trial = match last.filter(|it| it.recipe == recipe && it.uses < USES_MAX) {
+            Some(last) => last,
+            None => Trial::load(kernel, recipe)?,
         };
+
+        trial.xdp_devices = xdp_devices;
+        trial.reset(kernel)?;
+        Ok(Arc::clone(self.0.lock().insert(Arc::new(trial))))
+    }
+}
+
+impl Recipe {
+    fn of(kernel: &Inspector, omits_connections: bool, has_xdp: bool) -> Result<Self, Error> {
+        let specs = MAPS.iter().filter(|spec| spec.kind != MapKind::SkStorage);
+        let maps = specs.map(|spec| Ok((spec, source(kernel, spec, omits_connections)?)));
         let pods = if kernel.config()?.flags.contains(ConfigFlags::CHAINED) {
             Pods::Chained(Bypass::Off)
         } else {
             Pods::Own
         };
-        let programs = Programs::load_some(&pins, pods, is_needed)?;
+        Ok(Self {
+            maps: maps.collect::<Result<_, Error>>()?,
+            pods,
+            has_xdp,
+        })
+    }
+}
+
+impl Trial {
+    /// Loads the programs. [`Trial::reset`] must follow.
+    fn load(kernel: &Inspector, recipe: Recipe) -> Result<Self, Error> {
+        // The programs keep their maps, so the pins are only needed for loading.
+        let dir = Dir::create(kernel.pins.dir())?;
+        let pins = Pins::new(&dir.0);
+        let mut private = Vec::new();
+        for &(spec, source) in &recipe.maps {
+            let what = || format!("copy map {}", spec.name);
+            let pin = |map: &RawMap| sys::pin(map.as_fd(), &pins.map(spec)).context(what);
+            match source {
+                Source::Shared(_) => pin(&RawMap::open(&kernel.pins, spec)?)?,
+                Source::Copied(entries) | Source::Empty(entries) => {
+                    let map = RawMap::new(create_map(spec, entries).context(what)?, spec);
+                    pin(&map)?;
+                    private.push(map);
+                }
+            }
+        }
+
+        let is_needed =
+            |name: &str| PROGRAMS.contains(&name) || (name == XDP_PROGRAM && recipe.has_xdp);
+        let programs = Programs::load_some(&pins, recipe.pods, is_needed)?;
         let cpus = possible_cpus()?;
-        let counts = MappedRows::open(&pins, &CT_COUNTS, false)?.get(0);
         Ok(Self {
             programs,
-            xdp_devices,
+            recipe,
+            uses: 0,
+            private,
+            xdp_devices: BTreeMap::new(),
+            config: Table::open(&pins, CONFIG)?,
             cpus,
             metrics: Table::open(&pins, METRICS)?,
-            ct_seed: counts.map(|counts| counts.seed).unwrap_or_default(),
+            ct_counts: MappedRows::open(&pins, &CT_COUNTS, false)?,
             ct_buckets: MappedRows::open(&pins, &CT_BUCKETS, false)?,
             ct_rows: MappedRows::open(&pins, &CONNTRACK, false)?,
             affinity: Table::open(&pins, AFFINITY)?,
         })
+    }
+
+    /// Gives the private maps the node's entries or none, and so forgets earlier test runs.
+    fn reset(&mut self, kernel: &Inspector) -> Result<(), Error> {
+        let sources = self.recipe.maps.iter().map(|(_, source)| *source);
+        let private = sources.filter(|source| !matches!(source, Source::Shared(_)));
+        for (source, map) in private.zip(&self.private) {
+            let is_copied = matches!(source, Source::Copied(_));
+            // A copy of an array overwrites all of it.
+            let is_overwritten = is_copied && map.spec.kind == MapKind::Array;
+            if self.uses > 0 && !is_overwritten {
+                map.clear()?;
+            }
+            if is_copied {
+                kernel.maps.raw(&map.spec).copy_to(map)?;
+            }
+        }
+        self.uses += 1;
+        adapt_config(&self.config, self.ct_rows.len())
     }
 
     /// Runs a program on a frame of the interface `ifindex`, which is in the calling thread's
@@ -172,7 +267,7 @@ impl Trial {
 
     /// The connection that has a tuple in one of its directions.
     pub(crate) fn connection(&self, key: &Tuple) -> Option<CtRow> {
-        let position = Position::of(key, &self.ct_seed, self.ct_rows.len());
+        let position = Position::of(key, &self.ct_counts.get(0)?.seed, self.ct_rows.len());
         let slots = self.ct_buckets.get(position.bucket)?.slots.into_iter();
         slots
             .filter(|slot| slot.tag() == position.tag)
@@ -210,27 +305,19 @@ fn attached_xdp_devices(kernel: &Inspector) -> Result<BTreeMap<u32, XdpDevice>, 
         .collect())
 }
 
-/// The map that test runs use in place of one of the node.
-fn for_trial(kernel: &Inspector, spec: &MapSpec, omits_connections: bool) -> Result<RawMap, Error> {
+fn source(kernel: &Inspector, spec: &MapSpec, omits_connections: bool) -> Result<Source, Error> {
     if spec.in_explain == InExplain::Shared {
-        return RawMap::open(&kernel.pins, spec);
+        return Ok(Source::Shared(RawMap::open(&kernel.pins, spec)?.id()?));
     }
 
     // Sessions refer to rows of the connection table.
     let is_omitted = omits_connections && [*CONNTRACK, *CT_BUCKETS, *SESSIONS].contains(spec);
-    let is_copied = spec.in_explain == InExplain::Copied && !is_omitted;
-    let original = kernel.maps.raw(spec);
-    let mut entries = original.capacity()?;
-    if !is_copied {
-        entries = entries.min(empty_size(spec)?);
-    }
-
-    let private = create_map(spec, entries).context(|| format!("copy map {}", spec.name))?;
-    let private = RawMap::new(private, spec);
-    if is_copied {
-        original.copy_to(&private)?;
-    }
-    Ok(private)
+    let entries = kernel.maps.raw(spec).capacity()?;
+    Ok(if spec.in_explain == InExplain::Copied && !is_omitted {
+        Source::Copied(entries)
+    } else {
+        Source::Empty(entries.min(empty_size(spec)?))
+    })
 }
 
 /// The largest size that a private map needs if it starts empty.
@@ -248,10 +335,9 @@ fn empty_size(spec: &MapSpec) -> Result<u32, Error> {
 }
 
 /// Adapts the copy of `CONFIG` to the private maps, and turns off debug lines and flow events.
-fn adapt_config(pins: &Pins) -> Result<(), Error> {
-    let table = Table::open(pins, CONFIG)?;
+fn adapt_config(table: &Table<u32, Config>, ct_rows: u32) -> Result<(), Error> {
     let mut config = table.get(&0)?.unwrap_or_default();
-    config.ct_rows = RawMap::open(pins, &CONNTRACK)?.capacity()?;
+    config.ct_rows = ct_rows;
     // Without slots, programs evict nothing.
     config.lru_slots.fill([u32::MAX, 0]);
     config

@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use skep_abi::{F_MMAPABLE, MapSpec};
+use skep_abi::{F_MMAPABLE, MapKind, MapSpec};
 use skep_tables::{Full, MapDump, RawEntry};
 
 use crate::error::{Context as _, Error};
@@ -47,6 +47,12 @@ impl RawMap {
     pub(crate) fn capacity(&self) -> Result<u32, Error> {
         let info: sys::MapInfo = sys::info(self.as_fd()).context(|| self.what("inspect"))?;
         Ok(info.max_entries)
+    }
+
+    /// The kernel's ID of the map.
+    pub(crate) fn id(&self) -> Result<u32, Error> {
+        let info: sys::MapInfo = sys::info(self.as_fd()).context(|| self.what("inspect"))?;
+        Ok(info.id)
     }
 
     /// The number of values for each key, and the distance between them in bytes.
@@ -152,6 +158,27 @@ impl RawMap {
         );
         self.announced(|| sys::delete(self.as_fd(), key))
             .context(|| self.what("delete from"))
+    }
+
+    /// Deletes all entries, or zeroes those of an array. A ring buffer stays as it is.
+    pub(crate) fn clear(&self) -> Result<(), Error> {
+        if self.spec.kind == MapKind::RingBuf {
+            return Ok(());
+        }
+        let is_array = matches!(self.spec.kind, MapKind::Array | MapKind::PerCpuArray);
+        let (copies, stride) = self.value_layout()?;
+        let zero = vec![0; copies * stride];
+        let mut keys = Vec::new();
+        self.visit(|key, value| {
+            if !is_array || value != zero {
+                keys.push(key.to_vec());
+            }
+        })?;
+
+        keys.iter().try_for_each(|key| match is_array {
+            true => self.put_bytes(key, &zero),
+            false => self.delete(key).map(drop),
+        })
     }
 
     /// Copies all entries into an empty map that has the same layout, and is at least as large.

@@ -442,6 +442,49 @@ fn the_same_through_the_tunnel_and_without_a_copy_of_the_connections() {
     stage.with_explainers(|explainers| drop(compare_all(&stage, explainers, |what| what == "far")));
 }
 
+/// Each explanation has the same source port, so a leftover connection would keep its backend.
+#[test]
+fn cached_programs_forget_their_test_runs_and_follow_a_map_that_has_grown() {
+    let mut stage = Stage::new(Native);
+    let cluster = &stage.cluster;
+    let node = &cluster.nodes[0];
+    let question = Question {
+        source: Some(OUTSIDE),
+        destination: node.spec.addresses[0],
+        port: 30_001,
+        proto: PROTO_TCP,
+        has_socket: false,
+    };
+    let capacity = || {
+        let maps = node.datapath().inspect().maps().unwrap();
+        maps.iter().find(|it| it.name == "SVC").unwrap().max_entries
+    };
+
+    for omits_connections in [false, true] {
+        stage.around.omits_connections = omits_connections;
+        for (pod, grows) in [(0, false), (1, false), (0, true), (1, false)] {
+            let before = capacity();
+            if grows {
+                let port =
+                    |it: u32| cluster_ip(vip(2 + (it >> 15) as u8, true), 1 + (it as u16 & 0x7fff));
+                let frontends = Vec::from_iter((0..=before).map(port));
+                let large = service("large", Protocol::Tcp, &frontends, &[]);
+                node.datapath().apply_services(&[large]).unwrap();
+                assert!(capacity() > before);
+            }
+            let address = cluster.pod(0, pod).addresses[0];
+            let backends = [backend(address, POD_PORT)];
+            let web = service("web", Protocol::Tcp, &[node_port(30_001)], &backends);
+            node.datapath().apply_services(&[web]).unwrap();
+
+            let kernel = node.datapath().inspect();
+            let explain = || Explainer::open(&kernel, &stage.around)?.explain(&question);
+            let outcome = node.netns.enter(explain).unwrap().unwrap().outcome;
+            assert_eq!(outcome.destination.ip(), address);
+        }
+    }
+}
+
 /// Counters, flows, translations, affinity: all that programs write.
 #[test]
 fn an_explanation_changes_nothing() {

@@ -19,7 +19,7 @@ use crate::transport::timeout::timeout_or;
 pub(super) const EXPLAINED_ADDRESSES_MAX: usize = 8;
 /// Bounds the nodes on a packet's path: those of the client, the frontend and the backend.
 const NODES_MAX: usize = 4;
-/// A node loads a copy of its programs for each question, which takes seconds if it is busy.
+/// A node may have to load a copy of its programs, which takes seconds if it is busy.
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The other backends that are followed at a time.
 const CONCURRENCY: usize = 8;
