@@ -215,7 +215,7 @@ pub struct Cluster {
     /// taints].
     #[arg(long, value_delimiter = ',', value_name = "NAME,NAME")]
     pub nodes: Vec<String>,
-    /// Samples of each measurement. A comparison needs at least 4.
+    /// Samples of each measurement. A verdict needs at least 6, and comparing two runs 4.
     #[arg(long, default_value_t = 11, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
     /// New connections per second in the open loop.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::noise::Noise;
 use crate::quantity::number;
 use crate::row::{Settings, describe};
-use crate::table::{Column, ratio, render_cells, table};
+use crate::table::{Column, confident_ratio, render_cells, table};
 use crate::{Plot, PlotKind, Results, Row};
 
 /// One line for each plot, at its largest settings, with the ratio of `subject` to `peer`. If the
@@ -120,9 +120,11 @@ fn largest<'a>(results: &'a Results, plot: &Plot) -> Option<Vec<&'a Row>> {
 
 /// The ratio, and the verdict.
 fn verdict(ours: &Row, theirs: &Row, noise: f64) -> Option<[String; 2]> {
-    let (text, is_certain) = ratio(ours, theirs, noise)?;
-    let is_more = ours.over(theirs)?.median > 1.0;
+    let (text, is_certain) = confident_ratio(ours, theirs, noise)?;
+    let summary = ours.over(theirs)?;
+    let is_more = summary.median > 1.0;
     let verdict = match ours.unit.more_is_better() {
+        _ if !summary.has_confidence() => "too few samples",
         _ if !is_certain => "unclear",
         None => "differs",
         Some(more) if more == is_more => "better",
@@ -169,5 +171,17 @@ rate         1/s   120.0     240.0  0.500  worse
 Medians at services=100. RATIO is skep over nftables; ≈ where the difference is not certain.
 -o wide shows all 12 measurements.";
         assert_eq!(overview(&run, "skep", "nftables"), expected);
+    }
+
+    #[test]
+    fn a_verdict_needs_six_rounds() {
+        let judge = |rounds: usize| {
+            let row = |time| Row::new("any", "time", Unit::Seconds, vec![time; rounds]);
+            verdict(&row(2.0), &row(1.0), 0.0).unwrap()
+        };
+        for rounds in 1..6 {
+            assert_eq!(judge(rounds), ["≈ 2.000", "too few samples"]);
+        }
+        assert_eq!(judge(6), ["2.000", "worse"]);
     }
 }

@@ -75,7 +75,7 @@ pub(crate) fn measurements(results: &Results) -> Vec<[String; 8]> {
             .get(&key(row))
             .filter(|other| other.subject != row.subject);
         let ratio = other
-            .and_then(|other| ratio(row, other, noise.share(row)))
+            .and_then(|other| confident_ratio(row, other, noise.share(row)))
             .unwrap_or_default()
             .0;
         Some([
@@ -101,7 +101,17 @@ fn interval(summary: &Summary) -> String {
     }
 }
 
-/// The ratio as text, and whether the difference is certain.
+/// As [`ratio`], but no difference is certain without enough samples for a confidence interval.
+pub(crate) fn confident_ratio(row: &Row, other: &Row, noise: f64) -> Option<(String, bool)> {
+    let has_confidence = row.over(other)?.has_confidence();
+    ratio(
+        row,
+        other,
+        if has_confidence { noise } else { f64::INFINITY },
+    )
+}
+
+/// The ratio as text, and whether its interval excludes 1 and the noise.
 pub(crate) fn ratio(row: &Row, other: &Row, noise: f64) -> Option<(String, bool)> {
     let summary = row.over(other)?;
     let is_certain =

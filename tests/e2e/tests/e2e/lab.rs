@@ -103,6 +103,7 @@ fn a_cluster_is_measured_and_left_as_it_was() -> Result<()> {
         "50",
     ]))?;
     assert!(table.contains("RATIO is service over direct"), "{table}");
+    assert!(table.contains("too few samples"), "{table}");
     assert_eq!(objects()?, before);
     let results: Value =
         serde_json::from_slice(&std::fs::read(dir.path().join("cluster/results.json"))?)?;
