@@ -233,6 +233,14 @@ pub(crate) fn service(mut row: ServiceRow, open: Option<&OpenConnections>) -> v1
         .into_iter()
         .map(|one| backend(row.destinations(&one), one, open))
         .collect();
+
+    // A cluster IP has one entry, under the key that is looked up first for every client.
+    let scope = if row.kind == "ClusterIP" {
+        "internal"
+    } else {
+        row.scope
+    };
+
     v1::Service {
         name: row.name,
         id: row.id,
@@ -244,7 +252,7 @@ pub(crate) fn service(mut row: ServiceRow, open: Option<&OpenConnections>) -> v1
             .into_iter()
             .map(|(name, text)| (name.to_owned(), text))
             .collect(),
-        scope: row.scope.to_owned(),
+        scope: scope.to_owned(),
         kind: row.kind.to_owned(),
         base: row.base,
         active: row.active,

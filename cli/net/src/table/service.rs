@@ -69,7 +69,11 @@ impl<'a> ServiceTarget<'a> {
                 port,
                 protocol,
             } => {
-                row.address.parse() == Ok(*address)
+                // `node` stands for the node ports of both families.
+                let is_same = |own: IpAddr| {
+                    own == *address || (own.is_unspecified() && address.is_unspecified())
+                };
+                row.address.parse().is_ok_and(is_same)
                     && port.is_none_or(|port| has_port(row, port))
                     && protocol.is_none_or(|protocol| row.protocol.eq_ignore_ascii_case(protocol))
             }
@@ -184,7 +188,7 @@ pub(crate) fn service_details(rows: &[v1::Service]) -> Text {
         let _ = writeln!(out, "{}", heading(one));
 
         let row = |backend: &v1::Backend| {
-            let address = format!("{}:{}", backend.address, backend.port);
+            let address = end(&backend.address, backend.port);
             let row = backend.row.to_string();
             let weight = or_zero(backend.weight);
             vec![
@@ -253,7 +257,7 @@ pub(crate) fn backends(rows: &[v1::Backend]) -> Text {
     let row = |one: &v1::Backend| {
         vec![
             one.row.to_string(),
-            format!("{}:{}", one.address, one.port),
+            end(&one.address, one.port),
             one.protocol.clone(),
             state(one),
             or_zero(one.weight),
@@ -322,12 +326,12 @@ pub(crate) fn ports(one: &v1::Service) -> String {
 
 /// `ADDRESS:PORT`, or `node:PORT` for a node port, which is open on every address of the node.
 fn frontend(one: &v1::Service) -> String {
-    let address = if one.address == "0.0.0.0" {
-        "node"
-    } else {
-        &one.address
-    };
-    format!("{address}:{}", ports(one))
+    let ports = ports(one);
+    match one.address.parse() {
+        Ok(address) if IpAddr::is_unspecified(&address) => format!("node:{ports}"),
+        Ok(IpAddr::V6(address)) => format!("[{address}]:{ports}"),
+        _ => format!("{}:{ports}", one.address),
+    }
 }
 
 /// The state of a backend, with the reason of an ejection.
@@ -551,5 +555,26 @@ a/none                      0        7            3  -       -         12       
             details.starts_with("# Nodes: n1,n2\n") && details.contains("\n# Nodes: n3\n"),
             "{details}"
         );
+    }
+
+    #[test]
+    fn an_ipv6_address_is_apart_from_its_port() {
+        let backend = v1::Backend {
+            address: "fd00:42::5".to_owned(),
+            port: 8080,
+            ..v1::Backend::default()
+        };
+        let rows = ["fd00::6", "::"].map(|address| v1::Service {
+            address: address.to_owned(),
+            port: 80,
+            backends: vec![backend.clone()],
+            ..v1::Service::default()
+        });
+
+        assert_eq!(rows.each_ref().map(frontend), ["[fd00::6]:80", "node:80"]);
+        for text in [service_details(&rows), backends(&[backend])] {
+            assert!(text.render(false).contains("[fd00:42::5]:8080"));
+        }
+        assert_eq!(find_services(rows.into(), "node:80").unwrap().len(), 1);
     }
 }

@@ -71,6 +71,7 @@ fn nodes_answer_together() -> Result<()> {
         column("service get svc/echo", "nodes")?,
         json!([[one, two]])
     );
+    assert_eq!(column("service get echo", "scope")?, json!(["internal"]));
     assert_eq!(
         column("service get near --sort-by nodes", "nodes")?,
         json!([[one], [two]])
