@@ -9,10 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use skep_abi::{
     BACKENDS, ENDPOINTS, IDENTITIES, METRICS, Metric, NAME_ENDPOINT, NAME_POLICY, NAME_SERVICE,
-    NAMES, POLICY, SVC,
+    NAMES, NODE_ADDRS, NODE_OWN, NODE_POD, NODE_SECONDARY, POLICY, REASON_KERNEL, RECENT,
+    SCOPE_EXTERNAL, SCOPE_INTERNAL, SVC, reason_name,
 };
 
 pub use self::copy::MapCopies;
+use crate::show::name_kind;
 use crate::{Field, FieldKind, policy_rows};
 
 /// Entries on a page of `skep net map browse`. Later ones are on the next page.
@@ -109,7 +111,12 @@ type Test = Box<dyn Fn(&[u8]) -> bool>;
 /// # Errors
 /// A map cannot be listed, or does not refer to Services although one is selected.
 pub fn browse(maps: &dyn RawMaps, wanted: &Selection<'_>) -> Result<Page, NotListed> {
-    let fields = maps.fields(wanted.map)?;
+    let mut fields = maps.fields(wanted.map)?;
+    // The programs count standby and ejected backends as terminating too.
+    for field in fields.iter_mut().filter(|it| it.name == "terminating") {
+        field.name = "inactive".to_owned();
+    }
+
     let names = Names::read(maps)?;
     let is_selected = select(maps, &names, wanted)?;
     let words: Vec<_> = wanted
@@ -300,8 +307,30 @@ impl Names {
                 .into_iter()
                 .find(|it| *it as u32 == id)
                 .map(|it| it.name().to_owned()),
-            _ => None,
+            noun => constant_name(map, noun, id).map(str::to_owned),
         };
         name.unwrap_or_default()
+    }
+}
+
+/// The name of a number that is one of a few constants.
+fn constant_name(map: &str, noun: &str, number: u32) -> Option<&'static str> {
+    match noun {
+        "kind" if map == NAMES.name => name_kind(number),
+        "kind" if map == NODE_ADDRS.name => match number {
+            NODE_OWN => Some("own"),
+            NODE_POD => Some("pod"),
+            NODE_SECONDARY => Some("secondary"),
+            _ => None,
+        },
+        "scope" if map == SVC.name => match u8::try_from(number).ok()? {
+            // Every client's lookup begins with this scope, also for a cluster IP.
+            SCOPE_EXTERNAL => Some("default"),
+            SCOPE_INTERNAL => Some("internal"),
+            _ => Some("transit"),
+        },
+        // Only the node's kernel has the names of its own reasons.
+        "reason" if map == RECENT.name && number < REASON_KERNEL => Some(reason_name(number)),
+        _ => None,
     }
 }

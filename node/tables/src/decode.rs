@@ -6,7 +6,8 @@ use std::ops::RangeInclusive;
 
 use serde::Serialize;
 use skep_abi::{
-    Backend, BackendFlags, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_INTERNAL, Svc, SvcFlags, SvcKey,
+    Backend, BackendFlags, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
+    SCOPE_INTERNAL, Svc, SvcFlags, SvcKey,
 };
 use skep_netmodel::sleep::Phase;
 use skep_netmodel::{Algorithm, BackendState, BackendTier};
@@ -247,6 +248,8 @@ pub(crate) fn protocol(number: u8) -> String {
         PROTO_TCP => "TCP".to_owned(),
         PROTO_UDP => "UDP".to_owned(),
         PROTO_SCTP => "SCTP".to_owned(),
+        PROTO_ICMP => "ICMP".to_owned(),
+        PROTO_ICMPV6 => "ICMPv6".to_owned(),
         other => other.to_string(),
     }
 }

@@ -3,9 +3,10 @@
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use skep_abi::{CtKind, CtState, Ip, PolicyRule};
+use skep_abi::{CtKind, CtState, Ip, PolicyRule, TIER_DEFAULT};
 
 use crate::decode::protocol;
+use crate::flags::flags_text;
 use crate::policy_rows::{action_text, direction_text};
 
 /// Elements of an array in its text. A longer array shows only those that are not 0, by index.
@@ -26,6 +27,9 @@ pub struct Field {
     pub width: u8,
     /// Number of elements.
     pub count: u32,
+    /// For flags, the name of their type in `skep-abi`; otherwise empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub flags: String,
 }
 
 /// The meaning of a [`Field`]'s bytes. Numbers are little-endian, as are all supported CPUs.
@@ -59,6 +63,7 @@ impl Field {
             offset,
             width: 4,
             count: 1,
+            flags: String::new(),
         }
     }
 
@@ -125,6 +130,10 @@ impl Field {
 
     fn element(&self, bytes: &[u8]) -> String {
         let value = number(bytes);
+        if let Some(text) = flags_text(&self.flags, value) {
+            return text;
+        }
+
         match (self.kind, self.noun()) {
             (FieldKind::Address, _) => Ip(bytes.try_into().unwrap_or_default()).to_string(),
             (FieldKind::Port, _) => (value as u16).swap_bytes().to_string(),
@@ -135,17 +144,27 @@ impl Field {
                 let unused = 64 - 8 * bytes.len().clamp(1, 8);
                 ((value << unused).cast_signed() >> unused).to_string()
             }
+            (_, "proto") if value == 0 => "any".to_owned(),
             (_, "proto") => protocol(value as u8),
             (_, "direction") => direction_text(value as u8).to_owned(),
-            // The low two bits are the action, and the next 16 the inverted index of the rule.
-            (_, "precedence") if value != 0 => {
-                let rule = PolicyRule::new(0, 0, 0, !((value >> 2) as u16), value as u8 & 3);
-                format!("{} by rule {}", action_text(rule), rule.index())
-            }
-            (_, "flags" | "seal") => format!("{value:#x}"),
+            (_, "precedence") if value != 0 => precedence_text(value),
+            // A connection's verdict is mixed with the policy's generation.
+            (_, "flags" | "seal" | "verdict") => format!("{value:#x}"),
             (_, "mac") => format!("{value:02x}"),
             _ => value.to_string(),
         }
+    }
+}
+
+/// The low two bits are the action, the next 16 the inverted index of the rule, and the top four
+/// the tier.
+fn precedence_text(value: u64) -> String {
+    let tier = (value >> 28) as u8;
+    let rule = PolicyRule::new(0, 0, 0, !((value >> 2) as u16), value as u8 & 3);
+    if tier == TIER_DEFAULT {
+        format!("{} by default", action_text(rule))
+    } else {
+        format!("{} by rule {}", action_text(rule), rule.index())
     }
 }
 

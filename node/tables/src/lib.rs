@@ -24,6 +24,7 @@ mod browse;
 mod decode;
 mod difference;
 mod field;
+mod flags;
 mod list;
 mod plan;
 mod policy;
@@ -46,6 +47,7 @@ pub use browse::{
 pub use decode::{BackendRow, ServiceRow, decode_frontends, decode_services};
 pub use difference::Difference;
 pub use field::{Field, FieldKind};
+pub use flags::flags_text;
 pub use list::list_entries;
 pub use plan::{Full, MapChanges, Plan};
 pub use policy::{PolicyDump, PolicyPlan, encode, fits};

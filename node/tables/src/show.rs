@@ -6,15 +6,17 @@ use serde::Serialize;
 use skep_abi::{
     Activity, Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend,
     BackendKey, Be16, BlockPrefix, Config, CtBucket, CtRow, CtSlot, Egress, Endpoint, FragmentKey,
-    FragmentPorts, Interface, Ip, MaglevRow, Map, NAME_LAST_ID, Name, NameKey, Origin, Peer,
-    Plain as _, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote,
-    Resolved, ResolvedKey, RouteKey, RoutePrefix, SCOPE_INTERNAL, Svc, SvcFlags, SvcKey,
-    TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned,
+    FragmentPorts, Interface, Ip, MaglevRow, Map, NAME_ENDPOINT, NAME_LAST_ID, NAME_NODE,
+    NAME_POLICY, NAME_SERVICE, Name, NameKey, Origin, Peer, Plain as _, PodNetns, PolicyEpoch,
+    PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote, Resolved, ResolvedKey, RouteKey,
+    RoutePrefix, SCOPE_INTERNAL, Svc, SvcFlags, SvcKey, TIER_DEFAULT, TrafficBytes, TrafficKey,
+    Tuple, UdpOriginKey, Versioned,
 };
 use skep_netmodel::{Algorithm, BackendState, WEIGHT_DEFAULT};
 
 use crate::balancing::{decode_algorithm, decode_phase, decode_row};
 use crate::decode::protocol;
+use crate::flags::names;
 use crate::policy_rows::{action_text, block_text, decode_ports, direction_text};
 use crate::prefix::prefix_text;
 
@@ -216,8 +218,10 @@ impl Show for Endpoint {
         let host = mac(self.host_mac);
         let pod = mac(self.pod_mac);
         format!(
-            "endpoint {}, ifindex {}, MAC {pod} behind {host}, flags {:#x}",
-            self.id, self.ifindex, self.flags
+            "endpoint {}, ifindex {}, MAC {pod} behind {host}, flags {}",
+            self.id,
+            self.ifindex,
+            names(self.flags)
         )
     }
 }
@@ -244,7 +248,12 @@ impl Show for PrefixKey {
 
 impl Show for Remote {
     fn show(&self) -> String {
-        format!("node {} at {}, flags {:#x}", self.id, self.node, self.flags)
+        format!(
+            "node {} at {}, flags {}",
+            self.id,
+            self.node,
+            names(self.flags)
+        )
     }
 }
 
@@ -357,11 +366,24 @@ impl Show for Config {
 
 impl Show for NameKey {
     fn show(&self) -> String {
+        let kind = |kind| name_kind(kind).map_or_else(|| format!("kind {kind}"), str::to_owned);
         if self.kind == NAME_LAST_ID {
-            format!("last id of kind {}", self.id)
+            format!("last {} id", kind(self.id))
         } else {
-            format!("kind {} id {}", self.kind, self.id)
+            format!("{} {}", kind(self.kind), self.id)
         }
+    }
+}
+
+/// What the ids of a [`NameKey::kind`] stand for.
+pub(crate) fn name_kind(kind: u32) -> Option<&'static str> {
+    match kind {
+        NAME_SERVICE => Some("service"),
+        NAME_ENDPOINT => Some("endpoint"),
+        NAME_NODE => Some("node"),
+        NAME_POLICY => Some("policy"),
+        NAME_LAST_ID => Some("last id"),
+        _ => None,
     }
 }
 
@@ -412,6 +434,9 @@ impl Show for PolicyRow {
     fn show(&self) -> String {
         let text = |rule: PolicyRule| match rule.policy {
             0 => "allow by default".to_owned(),
+            policy if rule.tier() == TIER_DEFAULT => {
+                format!("deny by isolation of policy {policy}")
+            }
             policy => format!(
                 "{} by rule {} of policy {policy}",
                 action_text(rule),

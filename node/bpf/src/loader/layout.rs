@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use object::{Object as _, ObjectSection as _};
 use skep_abi::{MAPS, MapKind, MapSpec};
-use skep_tables::{Field, FieldKind};
+use skep_tables::{Field, FieldKind, flags_text};
 
 use crate::kernel::btf::{self, Btf, Type};
 use crate::kernel::sys;
@@ -111,6 +111,13 @@ fn flatten<'a>(btf: &Btf<'a>, of: &Type<'a>, at: Field) -> Option<Vec<Field>> {
         (btf::STRUCT, "Be16") => FieldKind::Port,
         (btf::STRUCT, "CtState") => FieldKind::CtState,
         (btf::STRUCT, "CtKind") => FieldKind::CtKind,
+        (btf::STRUCT, name) if flags_text(name, 0).is_some() => {
+            return Some(vec![Field {
+                width: of.size_or_type as u8,
+                flags: name.to_owned(),
+                ..at
+            }]);
+        }
         // A name is a length of two bytes, followed by its text.
         (btf::STRUCT, "Name") => {
             let text = Field {
@@ -325,6 +332,16 @@ mod tests {
                 "{}",
                 spec.name
             );
+        }
+    }
+
+    #[test]
+    fn all_flags_have_names() {
+        for spec in MAPS.iter().filter(|spec| spec.kind != MapKind::RingBuf) {
+            for field in fields(spec).unwrap() {
+                let is_raw = field.noun() == "flags" && field.flags.is_empty();
+                assert!(!is_raw, "{} of {}", field.name, spec.name);
+            }
         }
     }
 }

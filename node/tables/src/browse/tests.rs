@@ -185,3 +185,24 @@ fn fields_are_decoded() {
         "[20]=7"
     );
 }
+
+#[test]
+fn an_ejected_backend_is_not_called_terminating() {
+    let mut maps = node();
+    let mut backends = map(["index", "flags"], &[[1, 0], [2, 2]]);
+    backends.fields[1].flags = "BackendFlags".to_owned();
+    maps.0.insert("BACKENDS".to_owned(), backends);
+    let page = |map, search| {
+        let wanted = Selection {
+            map,
+            search,
+            ..Selection::default()
+        };
+        browse(&maps, &wanted).unwrap()
+    };
+
+    let ejected = page("BACKENDS", "ejected").entries;
+    assert_eq!(ejected[0].values, ["2", "ejected (refused)"]);
+    assert_eq!(page("SVC", "").fields[3].name, "inactive");
+    assert_eq!(page("NAMES", "").entries[0].names[0], "service");
+}

@@ -135,7 +135,12 @@ fn top_steps_from_a_service_to_its_map_entries() -> Result<()> {
     top.expect(&["p"], &["Map POLICY", "run=client", "only-client"])?;
     top.expect(
         &["b"],
-        &["Map BACKENDS", "row 1 of 1", "value port 1f90 8080"],
+        &[
+            "Map BACKENDS",
+            "row 1 of 1",
+            "value port 1f90 8080",
+            "value flags 00 active",
+        ],
     )?;
 
     let archive = top.dir.path().join("report.tar").display().to_string();
