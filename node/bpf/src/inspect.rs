@@ -11,6 +11,7 @@ pub(crate) mod flood;
 pub(crate) mod history;
 pub(crate) mod hook;
 pub(crate) mod ids;
+pub(crate) mod isolation;
 pub(crate) mod kernel_drops;
 mod neighbors;
 pub(crate) mod policy;

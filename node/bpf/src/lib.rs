@@ -60,6 +60,7 @@ pub use inspect::capture::{CapturedPacket, PacketCapture};
 pub use inspect::conntrack::{ConnectionCounts, ConnectionRow, SnatPorts};
 pub use inspect::events::{event_time, netns_cookies};
 pub use inspect::flood::FloodRow;
+pub use inspect::isolation::Isolation;
 pub use inspect::kernel_drops::KernelDrops;
 pub use inspect::programs::ProgramRow;
 pub use inspect::remote::RemoteRow;

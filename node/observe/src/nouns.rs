@@ -41,7 +41,8 @@ pub fn get(
         "ipcache" => json(&read::remotes(kernel)?),
         "map" => json(&read::maps(kernel)?),
         "prog" => json(&read::programs(kernel, with_ifnames)?),
-        "policy" => json(&read::policy(kernel)?),
+        // Only the daemon knows which policies isolate a pod.
+        "policy" => json(&read::policy(kernel, &|_, _| Vec::new())?),
         "identity" => json(&read::identities(kernel)?),
         "fqdn" => json(
             &kernel

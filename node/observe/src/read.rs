@@ -1,16 +1,20 @@
 //! Converts the kernel's tables to messages of the protocol.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use skep_bpf::{
-    EndpointRow, Error, Inspector, KernelDrops, MapRow, OpenConnections, ProgramRow, RemoteRow,
+    EndpointRow, Error, Inspector, Isolation, KernelDrops, MapRow, OpenConnections, ProgramRow,
+    RemoteRow,
 };
 use skep_netmodel::{BackendState, Hop, RouteSpec};
 use skep_tables::{BackendRow, IdentityEntry, PolicyEntry, ServiceRow};
 
 use crate::{stats, v1};
+
+/// The peer of the row that stands for a pod's isolation.
+pub(crate) const ISOLATION_PEER: &str = "anything else";
 
 /// Services with their backends, and with the `open` connections of those, if they were counted.
 ///
@@ -58,12 +62,22 @@ pub fn endpoints(kernel: &Inspector, with_ifnames: bool) -> Result<Vec<v1::Endpo
         .collect())
 }
 
-/// The rules of policies, for each subject, peer and block of ports.
+/// The rules of policies, for each subject, peer and block of ports. A subject's isolation follows
+/// its rules. `policies_of` is as [`crate::Verify::policies_of`].
 ///
 /// # Errors
 /// A map cannot be read.
-pub fn policy(kernel: &Inspector) -> Result<Vec<v1::PolicyRow>, Error> {
-    Ok(kernel.policy()?.into_iter().map(policy_row).collect())
+pub fn policy(
+    kernel: &Inspector,
+    policies_of: &dyn Fn(IpAddr, bool) -> Vec<String>,
+) -> Result<Vec<v1::PolicyRow>, Error> {
+    let rules = kernel.policy()?.into_iter().map(policy_row);
+    let isolation = kernel.isolation(&|_| true)?.into_iter();
+    let isolation = isolation.map(|row| isolation_row(row, policies_of));
+
+    let mut rows: Vec<_> = rules.chain(isolation).collect();
+    rows.sort_by(|a, b| (&a.subject, &a.direction).cmp(&(&b.subject, &b.direction)));
+    Ok(rows)
 }
 
 /// Stats of the services that had clients on this node.
@@ -215,6 +229,24 @@ pub(crate) fn policy_row(row: PolicyEntry) -> v1::PolicyRow {
         verdict: row.verdict.to_owned(),
         rule: row.rule,
         hits: row.hits,
+    }
+}
+
+pub(crate) fn isolation_row(
+    row: Isolation,
+    policies_of: &dyn Fn(IpAddr, bool) -> Vec<String>,
+) -> v1::PolicyRow {
+    let direction = if row.is_ingress { "ingress" } else { "egress" };
+    v1::PolicyRow {
+        subject_id: row.subject_id,
+        subject: row.subject,
+        direction: direction.to_owned(),
+        peer_id: 0,
+        peer: ISOLATION_PEER.to_owned(),
+        ports: "any".to_owned(),
+        verdict: "deny".to_owned(),
+        rule: policies_of(row.pod, row.is_ingress).join(","),
+        hits: row.dropped,
     }
 }
 

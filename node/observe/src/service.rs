@@ -298,6 +298,17 @@ impl InspectService {
             .find_map(|one| one.pod_at(address))
     }
 
+    /// A function like [`Verify::policies_of`], which blocks.
+    pub(crate) fn policies_of(&self) -> impl Fn(IpAddr, bool) -> Vec<String> + use<> {
+        let verifiers = self.verifiers.clone();
+        move |pod, ingress| {
+            let mut known = verifiers.iter().filter_map(Weak::upgrade);
+            known
+                .find_map(|one| one.policies_of(pod, ingress))
+                .unwrap_or_default()
+        }
+    }
+
     /// The connections of the last `since` seconds. With `namespaces`, separated by commas, open
     /// ones are only those of their pods.
     async fn connections(&self, query: &Query) -> Result<Observed, Status> {
@@ -420,6 +431,10 @@ impl InspectService {
                 json(&rows)
             }
             "service-stats" => json(&self.read_counted(read::service_stats).await?),
+            "policy" => {
+                let policies_of = self.policies_of();
+                json(&self.read(move |it| read::policy(it, &policies_of)).await?)
+            }
             "activity" => json(&self.activity(query.get("service"))),
             "paths" => json(&self.paths()),
             "route" => json(&self.routes().await?),
@@ -498,14 +513,7 @@ impl InspectService {
             context.netns = addresses.collect();
         }
 
-        let known = verifiers.clone();
-        context.policies = Some(Box::new(move |pod, ingress| {
-            known
-                .iter()
-                .filter_map(Weak::upgrade)
-                .find_map(|one| one.policies_of(pod, ingress))
-                .unwrap_or_default()
-        }));
+        context.policies = Some(Box::new(self.policies_of()));
         let find_pod = move |namespace: &str, name: &str| -> Vec<IpAddr> {
             let known = verifiers.iter().filter_map(Weak::upgrade);
             known

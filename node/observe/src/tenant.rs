@@ -9,6 +9,7 @@ mod flows;
 mod rows;
 mod scope;
 
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use futures::stream::BoxStream;
@@ -122,7 +123,11 @@ async fn answer(service: &InspectService, noun: &str, request: Request) -> Resul
             request.budget.encode_rows(Some(own))
         }
         "endpoint" => request.read(service, Request::endpoints).await,
-        "policy" => request.read(service, Request::policy).await,
+        "policy" => {
+            let policies_of = service.policies_of();
+            let read = move |kernel: &Inspector| request.policy(kernel, &policies_of);
+            service.read(read).await?
+        }
         "identity" => request.read(service, Request::identities).await,
         "ct" | "nat" => {
             let only_nat = noun == "nat";
@@ -233,13 +238,22 @@ impl Request {
         Ok(self.budget.encode_rows(Some(rows)))
     }
 
-    fn policy(&self, kernel: &Inspector) -> Answer {
+    fn policy(
+        &self,
+        kernel: &Inspector,
+        policies_of: &dyn Fn(IpAddr, bool) -> Vec<String>,
+    ) -> Answer {
         let is_selected = |text: &str| rows::is_own_id(&self.scope, text);
         let admit = |rows, bytes| self.budget.admit(rows, bytes);
         let found = kernel.select_policy(&is_selected, &admit)?;
 
-        let shown = |row| rows::policy(&self.scope, read::policy_row(row));
-        let rows = found.map(|all| all.into_iter().filter_map(shown));
+        let isolation = kernel.isolation(&is_selected)?.into_iter();
+        let isolation = isolation.map(|row| read::isolation_row(row, policies_of));
+
+        let rows = found.map(|rules| {
+            let all = rules.into_iter().map(read::policy_row).chain(isolation);
+            all.filter_map(|row| rows::policy(&self.scope, row))
+        });
         Ok(self.budget.encode_rows(rows))
     }
 

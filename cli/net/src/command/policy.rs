@@ -35,14 +35,15 @@ pub(crate) async fn run(cx: &Context, verb: &Policy) -> Result<ExitCode> {
     match verb {
         Policy::Rules(verb) => {
             let read = async |source: &Source| {
-                let identities: Vec<v1::Identity> = if cx.target.is_some() {
-                    source.get("identity", &[]).await?
-                } else {
-                    Vec::new()
-                };
                 let rows = source.get("policy", &[]).await?;
+                if cx.target.is_none() {
+                    return Ok(rows);
+                }
+
+                let identities: Vec<v1::Identity> = source.get("identity", &[]).await?;
+                let pods: Vec<v1::Endpoint> = source.get("endpoint", &[]).await?;
                 anyhow::Ok(matching(cx, rows, |rows, target| {
-                    find_rows(rows, &identities, target)
+                    find_rows(rows, &identities, &pods, target)
                 }))
             };
             show_found(cx, "policy", verb.target(), &cx.collect(read).await?, rules)

@@ -19,22 +19,24 @@ impl Row for v1::Identity {
 impl Row for v1::Resolved {}
 
 /// Selects rows by policy (`NAMESPACE/NAME`, `TIER:NAME`, or a ClusterNetworkPolicy's tier or
-/// name), or by a pod's address, ID or label substring.
+/// name), or by a pod's address, ID or label substring, or by the name of one of `pods`.
 pub(crate) fn find_rows(
     rows: Vec<v1::PolicyRow>,
     identities: &[v1::Identity],
+    pods: &[v1::Endpoint],
     target: &str,
 ) -> Vec<v1::PolicyRow> {
+    let pod = pods.iter().find(|one| one.pod == target);
+    let address = pod.map_or(target, |one| &one.address);
     let id = identities
         .iter()
-        .find(|one| one.address == target)
+        .find(|one| one.address == address)
         .map(|one| one.id);
     let id = id.or_else(|| target.parse().ok());
+
     let named = |row: &v1::PolicyRow| {
-        row.rule
-            .split(' ')
-            .next()
-            .is_some_and(|policy| policy == target || policy.split(':').any(|it| it == target))
+        let policies = row.rule.split(' ').next().unwrap_or_default();
+        policies == target || policies.split([':', ',']).any(|it| it == target)
     };
 
     let about =
@@ -71,7 +73,7 @@ pub(crate) fn rules(rows: &[v1::PolicyRow]) -> Text {
             one.peer.clone(),
             one.ports.clone(),
             one.verdict.clone(),
-            one.rule.clone(),
+            or_dash(&one.rule),
             one.hits.to_string(),
         ]
     };
@@ -140,6 +142,15 @@ mod tests {
             rule: "a/deny ingress[0]".to_owned(),
             ..v1::PolicyRow::default()
         };
+        let isolation = v1::PolicyRow {
+            rule: "a/first,a/second".to_owned(),
+            ..v1::PolicyRow::default()
+        };
+        let pods = [v1::Endpoint {
+            address: "10.42.0.5".to_owned(),
+            pod: "a/web-0".to_owned(),
+            ..v1::Endpoint::default()
+        }];
         let web = v1::Identity {
             address: "10.42.0.5".to_owned(),
             id: 30,
@@ -147,6 +158,8 @@ mod tests {
         };
         for (target, found) in [
             ("a/deny", 1),
+            ("a/second", 1),
+            ("a/web-0", 1),
             ("20", 1),
             ("10.42.0.5", 1),
             ("app=web", 1),
@@ -154,7 +167,13 @@ mod tests {
             ("31", 0),
         ] {
             assert_eq!(
-                find_rows(vec![row.clone()], std::slice::from_ref(&web), target).len(),
+                find_rows(
+                    vec![row.clone(), isolation.clone()],
+                    std::slice::from_ref(&web),
+                    &pods,
+                    target
+                )
+                .len(),
                 found,
                 "{target}"
             );

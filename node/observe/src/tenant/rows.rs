@@ -7,6 +7,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use skep_bpf::ConnectionRow;
 
 use super::scope::Scope;
+use crate::read::ISOLATION_PEER;
 use crate::v1;
 
 pub(super) fn services(
@@ -54,7 +55,8 @@ pub(super) fn endpoint(scope: &Scope, row: v1::Endpoint) -> Option<v1::Endpoint>
 /// Keeps a row whose subject and peer are both visible. Even without its name, a row for a peer
 /// elsewhere would tell that a selector matches.
 pub(super) fn policy(scope: &Scope, row: v1::PolicyRow) -> Option<v1::PolicyRow> {
-    let is_visible = |end: &str| is_own_id(scope, end) || matches!(end, "anyone" | "any pod");
+    let is_visible =
+        |end: &str| is_own_id(scope, end) || matches!(end, "anyone" | "any pod" | ISOLATION_PEER);
     let is_own = scope.owns(&row.rule) && is_visible(&row.subject) && is_visible(&row.peer);
     is_own.then(|| v1::PolicyRow {
         subject_id: text_id(&row.subject),
@@ -149,6 +151,7 @@ mod tests {
         for (peer, rule, is_shown) in [
             ("pods a{app=x}", "a/p ingress[0]", true),
             ("block 10.0.0.0/8 of a", "a/p ingress[0]", true),
+            (ISOLATION_PEER, "a/deny,a/p", true),
             ("pods ab{app=x}", "a/p ingress[0]", false),
             ("namespace ab", "a/p ingress[0]", false),
             ("anyone", "Admin:p ingress[0]", false),
