@@ -69,6 +69,7 @@ pub use inspect::sockets::{RemovedBackend, UdpSocketId};
 pub use inspect::stats::ServiceStatsRow;
 pub use inspect::waiting::{Sender, WaitingPacket, WaitingPackets};
 pub use inspect::{CounterRow, EndpointRow, Inspector, MapRow};
+pub use kernel::clock::now_ns;
 pub use kernel::drop_reasons::reason_name;
 pub use kernel::netfilter::{disable_kube_proxy_rules, has_kube_proxy_rules};
 pub use kernel::pin::pin_dir;

@@ -78,6 +78,7 @@ const LOOPS: &[Loop] = &[
     Loop::new("network-policy", POLICY, start_policy),
     Loop::new("chained-pods", &[Chained], start_chained_pods),
     Loop::new("traffic", ALL, start_traffic),
+    Loop::new("flow-counts", ALL, start_flow_counts),
     Loop::new("flow-export", POLICY, start_flow_export),
     Loop::new("dns", &[Mode::Node], start_dns),
     // Last, so that every reader of the replica is registered before the first objects arrive.
@@ -612,6 +613,13 @@ fn start_traffic(wiring: &mut Wiring<'_>) -> Result<()> {
     Ok(())
 }
 
+fn start_flow_counts(wiring: &mut Wiring<'_>) -> Result<()> {
+    let inspect = wiring.node.inspect()?;
+
+    wiring.spawn(move |stop| stop.run_until_cancelled_owned(inspect.clone().sample_flows()));
+    Ok(())
+}
+
 fn start_flow_export(wiring: &mut Wiring<'_>) -> Result<()> {
     let export = wiring.options.settings.flow_export();
     if !export.is_on() {
@@ -687,7 +695,7 @@ mod tests {
     #[test]
     fn a_service_proxy_runs_only_the_loops_for_services() {
         let expected = "conntrack floods stale-sockets outliers interfaces xdp firewall takeover \
-                        lifecycle stand-in health services traffic";
+                        lifecycle stand-in health services traffic flow-counts";
         assert_eq!(names(Observe).join(" "), expected);
 
         let mut added = names(ServiceProxy);

@@ -1,5 +1,7 @@
 //! Flow watchers. Filters run in the kernel, and one thread reads the events.
 
+mod counts;
+
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -16,6 +18,8 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tonic::Status;
 
+use self::counts::Count;
+pub(crate) use self::counts::FlowCounts;
 use crate::status::failed;
 use crate::{Verify, v1};
 
@@ -56,6 +60,7 @@ pub(crate) struct Sources {
     pub(crate) network: Option<Weak<Network>>,
     /// The components that know pods and policies.
     pub(crate) known: Vec<Weak<dyn Verify>>,
+    pub(crate) counts: FlowCounts,
 }
 
 /// The watchers of a node, at most [`WATCHES_MAX`].
@@ -221,7 +226,8 @@ fn send_history(
     sources: Sources,
     is_shown: &dyn Fn(IpAddr) -> bool,
 ) -> Result<(), Status> {
-    let kept = kernel.recent_flows(
+    let kept = sources.counts.recent_flows(
+        kernel,
         Duration::from_secs(watcher.wanted.since_s.into()),
         &watcher.watch,
     );
@@ -236,9 +242,16 @@ fn send_history(
         is_shown(event.dst.into()) || decoder.source(kernel, event).is_some_and(is_shown)
     });
 
-    let message = |(event, count)| v1::FlowEvent {
-        count: (count != 0).then_some(count),
-        ..decoder.message(kernel, &event)
+    let message = |(event, count): (FlowEvent, Option<Count>)| {
+        // A socket hook reports the namespace, and drops no packet.
+        let counts_packets = event.verdict == FlowVerdict::DROPPED && event.netns == 0;
+        v1::FlowEvent {
+            count: count.map(|it| it.min),
+            count_max: count.filter(|it| it.max != it.min).map(|it| it.max),
+            counts_packets: counts_packets.then_some(true),
+            not_before: count.and_then(|it| timestamp(it.not_before_ns?)),
+            ..decoder.message(kernel, &event)
+        }
     };
 
     let mut batch: Vec<_> = kept.into_iter().map(message).collect();
@@ -583,10 +596,8 @@ impl Decoder {
         };
 
         let domain = source.and_then(|source| kernel.resolved_name(source, destination).ok()?);
-        let time = jiff::Timestamp::try_from(event_time(event.time_ns)).ok();
         v1::FlowEvent {
-            // Fixed width, so that timestamps sort as text.
-            time: time.map(|time| format!("{time:.6}")),
+            time: timestamp(event.time_ns),
             node: Some(self.sources.node.clone()),
             protocol: Some(protocol(event.proto)),
             source: Some(end(&mut self.names, source, event.src_port.get())),
@@ -606,8 +617,7 @@ impl Decoder {
             reason: (event.reason != 0).then(|| reason_name(event.reason).to_owned()),
             policy,
             latency_us: (event.latency_us != 0).then_some(event.latency_us),
-            lost: None,
-            count: None,
+            ..v1::FlowEvent::default()
         }
     }
 
@@ -669,6 +679,12 @@ impl Names {
         };
         self.pods.entry(address).or_insert_with(find).clone()
     }
+}
+
+/// A time of the monotonic clock as RFC 3339. The width is fixed, so that timestamps sort as text.
+fn timestamp(time_ns: u64) -> Option<String> {
+    let time = jiff::Timestamp::try_from(event_time(time_ns)).ok()?;
+    Some(format!("{time:.6}"))
 }
 
 fn lost_events(kernel: &Inspector) -> u64 {

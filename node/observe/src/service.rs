@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::explain::{ExplainError, explain};
-use crate::flows::{FlowWatchers, Sources};
+use crate::flows::{FlowCounts, FlowWatchers, Sources};
 use crate::lookup::{Lookups, SharedLookups};
 use crate::nouns::{self, Query, json};
 use crate::status::{blocking, failed};
@@ -35,6 +35,12 @@ const LINES_QUEUED_MAX: usize = 256;
 
 /// How long the copy of the programs for `explain` stays loaded.
 const TRIAL_LIFETIME: Duration = Duration::from_mins(5);
+
+/// The pause between samples of the flow history.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause is at least this many times as long as a sample took, which bounds their CPU time.
+const SAMPLE_PAUSE_FACTOR: u32 = 200;
+const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// The node's BGP speaker.
 pub trait Bgp: Send + Sync {
@@ -55,6 +61,7 @@ pub struct InspectService {
     started: Instant,
     lookups: SharedLookups,
     watchers: FlowWatchers,
+    counts: FlowCounts,
     bgp: Option<Arc<dyn Bgp>>,
     traffic: Option<Arc<Traffic>>,
     dns_dir: Option<PathBuf>,
@@ -103,6 +110,7 @@ impl InspectService {
             started,
             lookups: SharedLookups::default(),
             watchers,
+            counts: FlowCounts::default(),
             bgp: None,
             traffic: None,
             dns_dir: None,
@@ -338,6 +346,30 @@ impl InspectService {
         .await
     }
 
+    /// Samples the totals of the flow history, so that it can be counted from any time. Never
+    /// returns.
+    pub async fn sample_flows(self) {
+        loop {
+            let counts = self.counts.clone();
+            let sampled = self.read(move |kernel| {
+                let started = Instant::now();
+                counts.sample(kernel).map(|()| started.elapsed())
+            });
+
+            let pause = match sampled.await {
+                Ok(took) => took.saturating_mul(SAMPLE_PAUSE_FACTOR),
+                Err(status) => {
+                    tracing::warn!(
+                        error = status.message(),
+                        "failed to sample the flow history; its counts are less exact"
+                    );
+                    SAMPLE_INTERVAL_MAX
+                }
+            };
+            tokio::time::sleep(pause.clamp(SAMPLE_INTERVAL, SAMPLE_INTERVAL_MAX)).await;
+        }
+    }
+
     /// Connections, refusals and drops as they happen, until the receiver is dropped.
     pub(crate) async fn flows(
         &self,
@@ -358,6 +390,7 @@ impl InspectService {
             datapath: Weak::clone(&self.datapath),
             network: self.network.clone(),
             known: self.verifiers.clone(),
+            counts: self.counts.clone(),
         };
         blocking(move || watchers.add(sources, wanted, &is_shown)).await?
     }

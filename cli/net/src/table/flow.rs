@@ -45,10 +45,23 @@ pub(crate) fn line(event: &v1::FlowEvent, with_node: bool) -> String {
     if let Some(latency_us) = event.latency_us {
         out.push_str(&format!("  {latency_us} µs"));
     }
-    if let Some(count) = event.count.filter(|count| *count > 1) {
-        out.push_str(&format!("  {count} times"));
+    if let Some(count) = count(event) {
+        out.push_str(&format!("  {count}"));
     }
     out
+}
+
+/// How often a flow of the history has happened. `None` if it was only once.
+fn count(event: &v1::FlowEvent) -> Option<String> {
+    let unit = if event.counts_packets() {
+        "packets"
+    } else {
+        "times"
+    };
+    match (event.count?, event.count_max) {
+        (min, Some(max)) => Some(format!("{min} to {max} {unit}")),
+        (count, None) => (count > 1).then(|| format!("{count} {unit}")),
+    }
 }
 
 /// Formats the address, with the pod's or the domain's name if it is known.
@@ -126,5 +139,20 @@ mod tests {
             serde_json::to_string(&lost).unwrap_or_default(),
             r#"{"node":"a","lost":7}"#
         );
+    }
+
+    #[test]
+    fn a_count_says_what_it_counts_and_whether_it_is_exact() {
+        let text = |min, count_max, counts_packets| {
+            count(&v1::FlowEvent {
+                count: Some(min),
+                count_max,
+                counts_packets,
+                ..v1::FlowEvent::default()
+            })
+        };
+        assert_eq!(text(1, None, None), None);
+        assert_eq!(text(7, None, None).unwrap(), "7 times");
+        assert_eq!(text(1, Some(9), Some(true)).unwrap(), "1 to 9 packets");
     }
 }

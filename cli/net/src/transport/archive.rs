@@ -143,14 +143,16 @@ impl Archive {
         };
 
         let oldest_s = self.written_s.saturating_sub(wanted.since_s.into());
+        let is_within = |time: &str| {
+            let time = time.parse::<jiff::Timestamp>();
+            time.is_ok_and(|at| at.as_second().unsigned_abs() >= oldest_s)
+        };
+
         let mut events: Vec<v1::FlowEvent> = self.rows("flows")?;
         events.retain(|event| {
             let mut ends = event.source.iter().chain(&event.destination);
             verdicts.contains(&event.verdict())
-                && event
-                    .time()
-                    .parse::<jiff::Timestamp>()
-                    .is_ok_and(|at| at.as_second().unsigned_abs() >= oldest_s)
+                && is_within(event.time())
                 && (wanted.service.is_empty() || has_service(event))
                 && (wanted.port == 0
                     || event
@@ -160,6 +162,14 @@ impl Archive {
                 && (wanted.pod.is_empty()
                     || ends.any(|end| end.pod() == wanted.pod || end.ip() == wanted.pod))
         });
+
+        // An archive has only totals. Of an older entry, only the last flow is surely recent.
+        for event in &mut events {
+            if oldest_s != 0 && event.count() > 1 && !is_within(event.not_before()) {
+                event.count_max = event.count_max.or(event.count);
+                event.count = Some(1);
+            }
+        }
         Ok(events)
     }
 
@@ -373,5 +383,25 @@ mod tests {
                 count
             );
         }
+    }
+
+    #[test]
+    fn a_total_is_not_passed_off_as_the_count_of_a_shorter_time() {
+        let flows = json!([{
+            "time": "1970-01-01T00:09:00Z",
+            "not_before": "1970-01-01T00:05:00Z",
+            "verdict": "refused",
+            "count": 111,
+        }]);
+        let nodes = archive(&[("skep-net-a/flows.json", &flows.to_string(), None)]).unwrap();
+        let bounds = |since_s| {
+            let wanted = v1::WatchFlowsRequest {
+                since_s,
+                ..Default::default()
+            };
+            let event = nodes["a"].flows(&wanted).unwrap().remove(0);
+            (event.count(), event.count_max)
+        };
+        assert_eq!([90, 400].map(bounds), [(1, Some(111)), (111, None)]);
     }
 }

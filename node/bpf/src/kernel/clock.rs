@@ -14,7 +14,8 @@ fn read_ns(clock: libc::clockid_t) -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-pub(crate) fn now_ns() -> u64 {
+/// Nanoseconds of the monotonic clock, which the programs use too.
+pub fn now_ns() -> u64 {
     read_ns(libc::CLOCK_MONOTONIC)
 }
 

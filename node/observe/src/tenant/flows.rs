@@ -188,6 +188,8 @@ fn event(scope: &Scope, mut event: v1::FlowEvent) -> Option<v1::FlowEvent> {
         end.pod.is_some()
     });
     event.service = event.service.filter(|name| scope.owns(name));
+    // The first flow may be that of an earlier owner of the address.
+    event.not_before = None;
 
     // A policy's decision is shown only to the end that has the policy.
     let is_visible = match (event.verdict(), event.reason()) {
