@@ -2,6 +2,7 @@
 //! answers. `context::Context` is the entry point.
 
 pub(super) mod context;
+pub(super) mod duplicates;
 pub(super) mod flows;
 pub(super) mod lookup;
 pub(super) mod object;

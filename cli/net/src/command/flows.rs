@@ -9,6 +9,7 @@ use skep_inspect::v1;
 use crate::output::filter::Filter;
 use crate::output::printer::Printer;
 use crate::query::context::Context;
+use crate::query::duplicates::{Duplicates, join_history};
 use crate::query::flows::Merged;
 use crate::table::flow::line;
 use crate::transport::flows::{Batches, history};
@@ -22,7 +23,8 @@ Examples:
   skep net flows --cluster --pod default/web-0 -o json
 
 A connection is reported by the client's node, or by the node where it enters the cluster. Policy drops
-are reported by the pod's node. A `lost` line counts the events that overflowed the buffer.
+are reported by the pod's node, once for each TCP connection. A `lost` line counts the events that
+overflowed the buffer.
 
 REASON of refusals: no_backend, unknown_port (the Service does not have it), reset or port_unreachable
 (nothing listens at the backend), unanswered. REASON of drops: as in `skep net drops`; kernel_* are the
@@ -49,7 +51,7 @@ pub(crate) async fn run(cx: &Context, args: &FlowsArgs) -> Result<ExitCode> {
     let out = &cx.out;
     let wanted = v1::WatchFlowsRequest {
         since_s: args.since.unwrap_or(0),
-        ..out.flows(&args.verdict)
+        ..out.flows(&requested_verdicts(args))
     };
 
     let watch = async |source: &Source| {
@@ -63,8 +65,9 @@ pub(crate) async fn run(cx: &Context, args: &FlowsArgs) -> Result<ExitCode> {
         let nodes = cx
             .each(async |source| history(watch(source).await?).await)
             .await?;
-        let mut events: Vec<_> = nodes.into_iter().flat_map(|(_, events)| events).collect();
-        events.sort_by(|a, b| a.time.cmp(&b.time));
+        let mut events = join_history(nodes.into_iter().flat_map(|(_, events)| events).collect());
+        let is_wanted = |verdict: &str| args.verdict.iter().any(|it| it == verdict);
+        events.retain(|event| args.verdict.is_empty() || is_wanted(event.verdict()));
         return out
             .lines(&out.sorted(events)?, |event| line(event, cx.is_cluster()))
             .map(|_| ExitCode::SUCCESS);
@@ -78,6 +81,17 @@ pub(crate) async fn run(cx: &Context, args: &FlowsArgs) -> Result<ExitCode> {
         Some(source) => follow(watch(&source).await?, out).await,
         None => merge(cx.each(watch).await?, out).await,
     }
+}
+
+/// The verdicts to ask the nodes for. In the history, a denied connection is a drop and a refusal,
+/// which are joined.
+fn requested_verdicts(args: &FlowsArgs) -> Vec<String> {
+    let failures = ["refused", "dropped"].map(str::to_owned);
+    let mut verdicts = args.verdict.clone();
+    if args.since.is_some() && verdicts.iter().any(|it| failures.contains(it)) {
+        verdicts.extend(failures);
+    }
+    verdicts
 }
 
 /// Applies the filters that nodes do not evaluate.
@@ -108,6 +122,7 @@ pub(crate) fn seconds(text: &str) -> Result<u32, skep_flags::Error> {
 /// # Errors
 /// The node stops.
 async fn follow(mut batches: Batches, out: &Printer) -> Result<ExitCode> {
+    let mut duplicates = Duplicates::new();
     loop {
         let batch = tokio::select! {
             _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
@@ -116,7 +131,9 @@ async fn follow(mut batches: Batches, out: &Printer) -> Result<ExitCode> {
         let Some(batch) = batch else {
             bail!("the node stopped")
         };
-        if !out.lines(&batch?, |event| line(event, false))? {
+        let mut events = batch?;
+        duplicates.remove(&mut events);
+        if !out.lines(&events, |event| line(event, false))? {
             return Ok(ExitCode::SUCCESS);
         }
     }
@@ -129,11 +146,13 @@ async fn follow(mut batches: Batches, out: &Printer) -> Result<ExitCode> {
 /// The last node has stopped.
 async fn merge(nodes: Vec<(String, Batches)>, out: &Printer) -> Result<ExitCode> {
     let mut merged = Merged::new(nodes);
+    let mut duplicates = Duplicates::new();
     loop {
-        let events = tokio::select! {
+        let mut events = tokio::select! {
             _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
             events = merged.next() => events?,
         };
+        duplicates.remove(&mut events);
         if !out.lines(&events, |event| line(event, true))? {
             return Ok(ExitCode::SUCCESS);
         }

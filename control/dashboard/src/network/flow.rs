@@ -1,10 +1,12 @@
 //! A connection as a node reports it, and the names of its endpoints.
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 
 use serde::Deserialize;
 use serde_json::Value;
 use skep_netmodel::workload;
+use skep_netreport::denial::Failure;
 
 /// The end of a connection that is neither a pod nor a node.
 pub(super) const OUTSIDE: &str = "outside";
@@ -13,6 +15,7 @@ pub(super) const OUTSIDE: &str = "outside";
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Flow {
+    pub(super) protocol: Option<String>,
     pub(super) source: Option<End>,
     pub(super) destination: Option<End>,
     /// `namespace/name:port`.
@@ -32,6 +35,7 @@ pub(crate) struct Flow {
 #[serde(default)]
 pub(crate) struct End {
     ip: String,
+    port: Option<u16>,
     /// `namespace/name`.
     pod: Option<String>,
 }
@@ -77,6 +81,15 @@ impl NodeNames {
 impl Flow {
     pub(super) fn is_refused(&self) -> bool {
         matches!(self.verdict.as_deref(), Some("refused" | "dropped"))
+    }
+
+    /// The ends of a TCP connection that was denied or went unanswered, and which of the two.
+    pub(super) fn failure(&self) -> Option<([SocketAddr; 2], Failure)> {
+        let failure = Failure::of(self.verdict.as_deref()?, self.reason.as_deref()?)?;
+        let address = |end: &End| Some(SocketAddr::new(end.ip.parse().ok()?, end.port?));
+        let source = address(self.source.as_ref()?)?;
+        let destination = address(self.destination.as_ref()?)?;
+        (self.protocol.as_deref() == Some("TCP")).then_some(([source, destination], failure))
     }
 
     /// The names of both ends on the map. `None` for the nodes' own connections, such as probes.

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use skep_netreport::denial::{Denials, Failure, Novelty};
+
 use super::flow::{Flow, NodeNames, OUTSIDE, Pair};
 
 /// How long a link stays after its last connection.
@@ -21,6 +23,9 @@ pub(crate) struct Graph {
     links: BTreeMap<(String, String), Link>,
     /// Connections that nodes could not report.
     pub lost: u64,
+    denials: Denials,
+    /// The time of the first failure, from which `denials` counts.
+    started: Option<Instant>,
 }
 
 /// All connections from one workload to another.
@@ -76,12 +81,22 @@ impl Graph {
         else {
             return;
         };
+        let failure = flow.failure();
+        let novelty = failure.map_or(Novelty::Connection, |(ends, failure)| {
+            let elapsed = now.duration_since(*self.started.get_or_insert(now));
+            self.denials.add(ends, failure, elapsed)
+        });
+
         let Some(link) = self.touch(ends, now) else {
             return;
         };
         if flow.is_refused() {
-            link.refused += 1;
-            (link.reason, link.policy) = (flow.reason, flow.policy);
+            // A link may expire between two reports of a connection.
+            let is_new = novelty == Novelty::Connection || link.refused == 0;
+            link.refused += u64::from(is_new);
+            if is_new || matches!(failure, Some((_, Failure::Denied))) {
+                (link.reason, link.policy) = (flow.reason, flow.policy);
+            }
         } else {
             link.forwarded += 1;
         }
@@ -244,5 +259,38 @@ mod tests {
         );
         graph.expire(now + KEPT);
         assert_eq!(graph.shown().0.len(), 1);
+    }
+
+    #[test]
+    fn a_connection_that_another_node_denies_counts_once_and_names_the_policy() {
+        let report = |is_drop: bool, port: u16| {
+            let mut flow = serde_json::json!({
+                "protocol": "TCP",
+                "source": {"ip": "10.42.0.5", "port": port, "pod": "a/client"},
+                "destination": {"ip": "10.42.1.3", "port": 80, "pod": "a/web"},
+                "verdict": if is_drop { "dropped" } else { "refused" },
+                "reason": if is_drop { "ingress_policy" } else { "unanswered" },
+            });
+            flow[if is_drop { "policy" } else { "service" }] = "a/web".into();
+            serde_json::from_value(flow).unwrap()
+        };
+
+        // The nodes' streams are not in order.
+        for drops in [[true, true, false], [false, true, true]] {
+            let mut graph = Graph::default();
+            let now = Instant::now();
+            for port in [40_000, 40_001] {
+                for is_drop in drops {
+                    graph.add(report(is_drop, port), &nodes(), now);
+                }
+            }
+
+            let link = graph.links.values().next().unwrap();
+            assert_eq!(link.refused, 2);
+            assert_eq!(
+                [&link.reason, &link.policy, &link.service].map(Option::as_deref),
+                ["ingress_policy", "a/web", "a/web"].map(Some)
+            );
+        }
     }
 }
