@@ -14,6 +14,7 @@ pub(crate) fn service_stats(
         service: row.service,
         connections: row.connections,
         refused: row.refused,
+        failed: row.failed,
         retransmits: row.retransmits,
         cookies_sent: row.cookies_sent,
         cookies_accepted: row.cookies_accepted,

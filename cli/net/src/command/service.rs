@@ -28,7 +28,7 @@ pub(crate) enum Service {
         target: String,
     },
     /// Show stats of the Services with clients on this node: connections, refusals for lack of a
-    /// backend, retransmits, and connect latency in microseconds.
+    /// backend, failures at a backend, retransmits, and connect latency in microseconds.
     Stats,
     /// Maglev tables: the number of slots per backend of a Service.
     #[command(subcommand)]

@@ -100,6 +100,7 @@ impl Row for v1::ServiceStats {
     const SUMMED: &[&str] = &[
         "connections",
         "refused",
+        "failed",
         "retransmits",
         "open",
         "cookies_sent",
@@ -288,6 +289,7 @@ pub(crate) fn service_stats(rows: &[v1::ServiceStats]) -> Text {
             one.service.clone(),
             one.connections.to_string(),
             one.refused.to_string(),
+            one.failed.to_string(),
             one.retransmits.to_string(),
             latency(|one| one.p50),
             latency(|one| one.p99),
@@ -304,6 +306,7 @@ pub(crate) fn service_stats(rows: &[v1::ServiceStats]) -> Text {
         "SERVICE",
         "CONNECTIONS",
         "REFUSED",
+        "FAILED",
         "RETRANSMITS",
         "P50_US",
         "P99_US",
@@ -428,6 +431,7 @@ mod tests {
             service: service.to_owned(),
             connections,
             refused,
+            failed: 5,
             retransmits: 3,
             connect_latency_us: latency,
             open: Some(12),
@@ -439,9 +443,9 @@ mod tests {
             stats("a/none", 0, 7, None),
         ]);
         let expected = "\
-SERVICE           CONNECTIONS  REFUSED  RETRANSMITS  P50_US  P99_US  OPEN  EJECTED
-default/web:http         1200        0            3      87    1024    12        1
-a/none                      0        7            3  -       -         12        1";
+SERVICE           CONNECTIONS  REFUSED  FAILED  RETRANSMITS  P50_US  P99_US  OPEN  EJECTED
+default/web:http         1200        0       5            3      87    1024    12        1
+a/none                      0        7       5            3  -       -         12        1";
         assert_eq!(text.render(false), expected);
     }
 

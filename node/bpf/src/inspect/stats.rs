@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use skep_abi::{LATENCY_BUCKETS, SVC_STATS, latency_floor_us};
+use skep_abi::{
+    LATENCY_BUCKETS, REASON_PORT_UNREACHABLE, REASON_RESET, REASON_UNANSWERED, RECENT, SVC_STATS,
+    latency_floor_us,
+};
 
 use crate::error::Error;
 use crate::inspect::Inspector;
@@ -20,6 +23,8 @@ pub struct ServiceStatsRow {
     pub connections: u64,
     /// Refusals because there was no backend.
     pub refused: u64,
+    /// Connections in the flow history that a backend has refused, or has not answered.
+    pub failed: u64,
     /// Segments that clients retransmitted.
     pub retransmits: u64,
     /// SYNs that were answered with a cookie.
@@ -83,6 +88,12 @@ impl Inspector {
             counted.entry(*id).or_default();
         }
 
+        // The programs count a TCP connection only once it is established.
+        let failed = self.failed_connections()?;
+        for id in failed.keys() {
+            counted.entry(*id).or_default();
+        }
+
         for (id, per_cpu) in counted {
             let Some(name) = names.get(&id) else { continue };
             let name = port_name(name);
@@ -91,6 +102,7 @@ impl Inspector {
                 ids: Vec::new(),
                 connections: 0,
                 refused: 0,
+                failed: 0,
                 retransmits: 0,
                 cookies_sent: 0,
                 cookies_accepted: 0,
@@ -100,6 +112,7 @@ impl Inspector {
                     .collect(),
             });
             row.ids.push(id);
+            row.failed += failed.get(&id).copied().unwrap_or(0);
             row.ejected = row.ejected.max(ejected.get(&id).copied().unwrap_or(0));
             for stats in per_cpu {
                 row.connections += stats.connections;
@@ -113,6 +126,18 @@ impl Inspector {
             }
         }
         Ok(rows.into_values().collect())
+    }
+
+    /// [`ServiceStatsRow::failed`], by service id.
+    fn failed_connections(&self) -> Result<BTreeMap<u32, u64>, Error> {
+        let reasons = [REASON_RESET, REASON_UNANSWERED, REASON_PORT_UNREACHABLE];
+        let mut failed = BTreeMap::new();
+        self.maps[RECENT].visit(|key, recent| {
+            if recent.service != 0 && reasons.contains(&key.reason) {
+                *failed.entry(recent.service).or_default() += u64::from(recent.count);
+            }
+        })?;
+        Ok(failed)
     }
 }
 

@@ -8,14 +8,15 @@ use super::state::{By, Row, Sheet};
 use crate::output::cell::{bytes, count, or_dash};
 
 /// The columns after the names. The first three are bytes, and only Services have all.
-const COLUMNS: [&str; 12] = [
+const COLUMNS: [&str; 13] = [
     "SENT/S",
     "RECEIVED/S",
     "BYTES",
     "RTT-US",
     "OPEN",
     "NEW/S",
-    "REFUSED/S",
+    "FAILED/S",
+    "FAILED",
     "RETRANSMITS/S",
     "P50-US",
     "P99-US",
@@ -45,7 +46,9 @@ pub(super) struct Load {
     open: Option<f64>,
     open_tcp: Option<f64>,
     new: Option<f64>,
-    refused: Option<f64>,
+    /// Connections that found no backend, or that the backend did not accept.
+    failed: Option<f64>,
+    failures: Option<f64>,
     retransmits: Option<f64>,
     connections: Option<f64>,
     ejected: Option<f64>,
@@ -132,7 +135,12 @@ impl Loads {
                 &mut load.new,
                 node.rate(now.connections, before.connections),
             );
-            add(&mut load.refused, node.rate(now.refused, before.refused));
+            add(&mut load.failed, node.rate(now.refused, before.refused));
+            add(&mut load.failed, node.rate(now.failed, before.failed));
+            add(
+                &mut load.failures,
+                Some(now.refused as f64 + now.failed as f64),
+            );
             add(
                 &mut load.retransmits,
                 node.rate(now.retransmits, before.retransmits),
@@ -172,13 +180,17 @@ impl Loads {
                 .zip(it.received)
                 .map(|(sent, received)| sent + received);
             std::cmp::Reverse(
-                [rate, it.new, it.refused, it.bytes].map(|number| number.unwrap_or(0.0) as u64),
+                [rate, it.new, it.failed, it.failures, it.bytes]
+                    .map(|number| number.unwrap_or(0.0) as u64),
             )
         });
         let text = |(column, number): (usize, &Option<f64>)| {
             count(number.map(|it| {
                 if column < 3 {
                     bytes(it as u64)
+                } else if 0.0 < it && it < 0.5 {
+                    // Rounding would hide that something has happened.
+                    "<1".to_owned()
                 } else {
                     format!("{it:.0}")
                 }
@@ -236,7 +248,8 @@ impl Load {
             received,
             bytes,
             new,
-            refused,
+            failed,
+            failures,
             retransmits,
             connections,
             ejected,
@@ -252,7 +265,8 @@ impl Load {
             rtt,
             open,
             new,
-            refused,
+            failed,
+            failures,
             retransmits,
             p50,
             p99,
@@ -346,9 +360,27 @@ mod tests {
         assert_eq!(
             lines,
             [
-                "a/web - - - - - 100 0 0 100 800 1100 0",
-                "a/idle - - - - - 0 0 0 - - 5 0"
+                "a/web - - - - - 100 0 0 0 100 800 1100 0",
+                "a/idle - - - - - 0 0 0 0 - - 5 0"
             ]
         );
+    }
+
+    #[test]
+    fn a_service_whose_connections_all_fail_does_not_look_idle() {
+        let stats = |failed| v1::ServiceStats {
+            service: "a/web".to_owned(),
+            failed,
+            ..v1::ServiceStats::default()
+        };
+        let mut node = Readings::default();
+        node.push(1_000, vec![stats(40)]);
+        node.push(4_000, vec![stats(41)]);
+
+        let mut loads = Loads::new(By::Service);
+        loads.add_stats(&node);
+        let sheet = loads.into_sheet();
+        assert_eq!(sheet.columns[6..9], ["NEW/S", "FAILED/S", "FAILED"]);
+        assert_eq!(sheet.rows[0].cells[6..9], ["0", "<1", "41"]);
     }
 }
