@@ -2,9 +2,11 @@
 
 use anyhow::Result;
 use serde_json::{Value, json};
-use skep_e2e::TestFleet;
+use skep_e2e::{TestFleet, WITHIN};
 use skep_testkit::shared::PAIR_NODES;
+use skep_testkit::wait_until;
 
+use crate::cluster_policy::run;
 use crate::fleet::{echo, wait_ready};
 
 const OBJECTS: &str = "\
@@ -29,6 +31,85 @@ spec:
       terminationGracePeriodSeconds: 1
       containers: [{name: echo, image: 'skep-echo:v1', args: [serve]}]
 ";
+
+const CLOSED: &str = "\
+apiVersion: v1
+kind: Service
+metadata: {name: closed}
+spec: {selector: {app: closed}, ports: [{port: 80, targetPort: 8080}]}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: deny}
+spec: {podSelector: {matchLabels: {app: closed}}}
+";
+
+#[test]
+fn connections_that_another_node_denies_are_reported_once() -> Result<()> {
+    let test = TestFleet::in_turn()?;
+    let [one, two] = PAIR_NODES;
+    run(
+        &test,
+        "server",
+        "closed",
+        one,
+        &["serve", "--drain-ms", "0"],
+    )?;
+    run(&test, "client", "client", two, &["pause"])?;
+    test.apply(CLOSED)?;
+    let net = |line: &str| {
+        let args: Vec<_> = ["net"].into_iter().chain(line.split(' ')).collect();
+        test.fleet.skep(&args)
+    };
+    let rows = |line: &str| -> Result<Vec<Value>> {
+        Ok(serde_json::from_str(&net(&format!("{line} -o json"))?)?)
+    };
+
+    net("wait policy deny")?;
+    wait_until("the backend", WITHIN, || {
+        let found = rows("service get closed").unwrap_or_default();
+        Ok(found.len() == 1 && found[0]["active"] == 1 && found[0]["nodes"] == json!([one, two]))
+    })?;
+    let address = rows("service get closed")?.remove(0)["address"].take();
+    let address = address.as_str().unwrap();
+
+    // Each connection lasts long enough to retransmit its SYN.
+    let connect =
+        format!("exec client -- /skep-echo load --count 1 --timeout-ms 1500 --target {address}:80");
+    for _ in 0..2 {
+        test.fleet
+            .kubectl(&connect.split(' ').collect::<Vec<_>>())?;
+    }
+
+    let flows = net("flows --since 1h --service closed --verdict refused,dropped")?;
+    let expected = "service default/closed  reason ingress_policy  policy default/deny  2 times";
+    assert!(
+        flows.lines().count() == 1 && flows.contains(expected),
+        "{flows}"
+    );
+
+    let stats = rows("service stats --service closed")?;
+    let failed = stats.iter().filter_map(|row| row["failed"].as_u64());
+    assert_eq!(failed.sum::<u64>(), 2, "{stats:?}");
+
+    for command in [
+        "list -l app=closed",
+        "get deny",
+        "get server",
+        "get pod/server",
+    ] {
+        let found = rows(&format!("policy {command}"))?;
+        let [row] = found.as_slice() else {
+            panic!("policy {command}: {found:?}");
+        };
+        assert_eq!(
+            ["direction", "peer", "verdict", "rule"].map(|field| row[field].as_str()),
+            ["ingress", "anything else", "deny", "default/deny"].map(Some)
+        );
+        assert!(row["hits"].as_u64() >= Some(2), "{row}");
+    }
+    Ok(())
+}
 
 #[test]
 fn nodes_answer_together() -> Result<()> {
