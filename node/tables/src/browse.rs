@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use skep_abi::{
-    BACKENDS, ENDPOINTS, IDENTITIES, METRICS, Metric, NAME_ENDPOINT, NAME_POLICY, NAME_SERVICE,
-    NAMES, NODE_ADDRS, NODE_OWN, NODE_POD, NODE_SECONDARY, POLICY, REASON_KERNEL, RECENT,
-    SCOPE_EXTERNAL, SCOPE_INTERNAL, SVC, reason_name,
+    BACKENDS, ENDPOINTS, IDENTITIES, IPCACHE, METRICS, Metric, NAME_ENDPOINT, NAME_POLICY,
+    NAME_SERVICE, NAMES, NODE_ADDRS, NODE_OWN, NODE_POD, NODE_SECONDARY, POLICY, Plain as _,
+    PrefixKey, RECENT, SCOPE_EXTERNAL, SCOPE_INTERNAL, SNAT_ADDRS, SVC, reason_name,
 };
 
 pub use self::copy::MapCopies;
 use crate::show::name_kind;
-use crate::{Field, FieldKind, policy_rows};
+use crate::{Field, FieldKind, Show as _, policy_rows};
 
 /// Entries on a page of `skep net map browse`. Later ones are on the next page.
 #[doc(alias = "limit")]
@@ -297,6 +297,10 @@ impl Names {
         let id = field.number(entry);
         let name = match field.noun() {
             _ if field.kind == FieldKind::Address => self.pods.get(field.bytes(entry)).cloned(),
+            // The length of an IPv4 prefix includes the 96 bits that map it into IPv6.
+            "len" if [IPCACHE.name, SNAT_ADDRS.name].contains(&map) => {
+                PrefixKey::from_prefix(entry).map(|key| key.show())
+            }
             "service" => self.services.get(&id).cloned(),
             "subject" | "peer" if map == POLICY.name => {
                 Some(policy_rows::id_text(&self.policies, id))
@@ -314,7 +318,7 @@ impl Names {
 }
 
 /// The name of a number that is one of a few constants.
-fn constant_name(map: &str, noun: &str, number: u32) -> Option<&'static str> {
+pub(crate) fn constant_name(map: &str, noun: &str, number: u32) -> Option<&'static str> {
     match noun {
         "kind" if map == NAMES.name => name_kind(number),
         "kind" if map == NODE_ADDRS.name => match number {
@@ -330,7 +334,7 @@ fn constant_name(map: &str, noun: &str, number: u32) -> Option<&'static str> {
             _ => Some("transit"),
         },
         // Only the node's kernel has the names of its own reasons.
-        "reason" if map == RECENT.name && number < REASON_KERNEL => Some(reason_name(number)),
+        "reason" if map == RECENT.name => Some(reason_name(number)).filter(|it| !it.is_empty()),
         _ => None,
     }
 }

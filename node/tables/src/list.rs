@@ -2,7 +2,7 @@
 
 use skep_abi::{Map, MapSpec};
 
-use crate::browse::{NotListed, RawMaps};
+use crate::browse::{NotListed, RawMaps, constant_name};
 use crate::field::Field;
 use crate::service_map::SERVICE_MAPS;
 use crate::show::{MapEntry, Show};
@@ -18,7 +18,6 @@ const IN_PROSE: &[Prose] = &[
     prose::<skep_abi::ANNOUNCED>(),
     prose::<skep_abi::BACKENDS>(),
     prose::<skep_abi::BLOCKS>(),
-    prose::<skep_abi::CONFIG>(),
     prose::<skep_abi::CONNECTIONS>(),
     prose::<skep_abi::CONNTRACK>(),
     prose::<skep_abi::CT_BUCKETS>(),
@@ -31,7 +30,6 @@ const IN_PROSE: &[Prose] = &[
     prose::<skep_abi::IPCACHE>(),
     prose::<skep_abi::MAGLEV>(),
     prose::<skep_abi::NAMES>(),
-    prose::<skep_abi::NODE_ADDRS>(),
     prose::<skep_abi::POD_NETNS>(),
     prose::<skep_abi::POLICY>(),
     prose::<skep_abi::POLICY_STATE>(),
@@ -60,8 +58,8 @@ pub fn list_entries(maps: &dyn RawMaps, spec: &MapSpec) -> Result<Vec<MapEntry>,
             (None, Some(map)) => map.show(entry),
             (None, None) => Some(MapEntry {
                 map: spec.name,
-                key: fields_text(fields.iter().filter(|field| field.is_key), entry),
-                value: fields_text(fields.iter().filter(|field| !field.is_key), entry),
+                key: fields_text(spec, fields.iter().filter(|field| field.is_key), entry),
+                value: fields_text(spec, fields.iter().filter(|field| !field.is_key), entry),
             }),
         });
     })?;
@@ -76,10 +74,19 @@ const fn prose<M: Map<Key: Show, Value: Show>>() -> Prose {
     (M::SPEC.name, MapEntry::decode::<M>)
 }
 
-fn fields_text<'a>(fields: impl Iterator<Item = &'a Field>, entry: &[u8]) -> String {
+fn fields_text<'a>(
+    spec: &MapSpec,
+    fields: impl Iterator<Item = &'a Field>,
+    entry: &[u8],
+) -> String {
+    let text = |field: &Field| {
+        let name = constant_name(spec.name, field.noun(), field.number(entry));
+        let value = name.map_or_else(|| field.text(entry), str::to_owned);
+        format!("{}={value}", field.name)
+    };
     let texts: Vec<String> = fields
         .filter(|field| field.has_meaning())
-        .map(|field| format!("{}={}", field.name, field.text(entry)))
+        .map(text)
         .collect();
     texts.join(" ")
 }

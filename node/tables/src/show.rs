@@ -5,7 +5,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use serde::Serialize;
 use skep_abi::{
     Activity, Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend,
-    BackendKey, Be16, BlockPrefix, Config, CtBucket, CtRow, CtSlot, Egress, Endpoint, FragmentKey,
+    BackendKey, Be16, BlockPrefix, CtBucket, CtRow, CtSlot, Egress, Endpoint, FragmentKey,
     FragmentPorts, Interface, Ip, MaglevRow, Map, NAME_ENDPOINT, NAME_LAST_ID, NAME_NODE,
     NAME_POLICY, NAME_SERVICE, Name, NameKey, Origin, Peer, Plain as _, PodNetns, PolicyEpoch,
     PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote, Resolved, ResolvedKey, RouteKey,
@@ -355,12 +355,6 @@ impl Show for RoutePrefix {
             "{}/{len}{via} ifindex {ifindex} metric {metric}",
             Ipv6Addr::from(dst.0)
         )
-    }
-}
-
-impl Show for Config {
-    fn show(&self) -> String {
-        format!("{self:?}")
     }
 }
 

@@ -168,7 +168,8 @@ fn every_noun_answers(test: &TestCluster) -> Result<()> {
         (&["nat", "stats"], "entries in use"),
         (&["neigh", "list"], "ADDRESS"),
         (&["config"], "30000-32767"),
-        (&["map", "get", "CONFIG"], "node_port_min: 30000"),
+        (&["map", "get", "CONFIG"], "node_port_min=30000"),
+        (&["map", "get", "NODE_ADDRS"], "kind=own"),
         (&["prog", "stats", "--interval", "0.1"], "connect4"),
         (&["service", "list", "-o", "wide"], "AFFINITY"),
         (
