@@ -29,6 +29,8 @@ pub(crate) trait Row: Serialize + DeserializeOwned + Clone {
     const UNORDERED: &[&str] = &[];
     /// The field by which merged rows are sorted, greatest first. Otherwise their fields sort them.
     const RANK: Option<&str> = None;
+    /// The fields by which merged rows are sorted first, least first.
+    const ORDER: &[&str] = &[];
 }
 
 /// Holds each distinct row once, with the indexes of the nodes that have it.
@@ -92,6 +94,9 @@ impl Merger {
         };
 
         let mut rows: Vec<MergedRow> = self.rows.into_values().map(row).collect();
+        for field in T::ORDER.iter().rev() {
+            rows.sort_by(|a, b| compare(&a.fields[*field], &b.fields[*field]));
+        }
         if let Some(field) = T::RANK {
             rows.sort_by(|a, b| compare(&b.fields[field], &a.fields[field]));
         }

@@ -9,6 +9,8 @@ use crate::output::text::{Text, table};
 impl Row for v1::PolicyRow {
     const LOCAL: &[&str] = &["subject_id", "peer_id"];
     const SUMMED: &[&str] = &["hits"];
+    // An isolation denies what is left, so it follows the rules that allow.
+    const ORDER: &[&str] = &["subject", "direction", "verdict"];
 }
 
 impl Row for v1::Identity {
@@ -178,5 +180,25 @@ mod tests {
                 "{target}"
             );
         }
+    }
+
+    #[test]
+    fn merged_rows_are_grouped_by_subject_and_end_with_its_isolation() {
+        let rows = [
+            ("a", "pods c", "allow"),
+            ("a", "anything else", "deny"),
+            ("b", "anyone", "allow"),
+        ];
+        let rows = rows.map(|(subject, peer, verdict)| v1::PolicyRow {
+            subject: subject.to_owned(),
+            peer: peer.to_owned(),
+            verdict: verdict.to_owned(),
+            ..v1::PolicyRow::default()
+        });
+
+        let mut merger = crate::output::merge::Merger::default();
+        merger.add("n1".to_owned(), &rows).unwrap();
+        let merged = merger.finish::<v1::PolicyRow>(false);
+        assert_eq!(merged.decode::<v1::PolicyRow>().unwrap(), rows);
     }
 }
