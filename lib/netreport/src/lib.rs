@@ -1,5 +1,5 @@
-//! The JSON that the control plane and the nodes' DNS servers send to `skep net`, and the reading of
-//! flow events that it shares with the dashboard.
+//! The JSON that the control plane and the nodes' DNS servers send to `skep net`, and the reading
+//! of flow events that it shares with the dashboard.
 //!
 //! It is apart from its senders, so that the client depends on none of them (ADR 415).
 

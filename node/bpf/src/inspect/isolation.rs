@@ -19,7 +19,7 @@ const DIRECTIONS: [(u8, EndpointFlags); 2] = [
     (POLICY_EGRESS, EndpointFlags::EGRESS_POLICY),
 ];
 
-/// The local pods of one identity, whose traffic in one direction is denied unless a rule allows it.
+/// The local pods of one identity, whose traffic in a direction is denied unless a rule allows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Isolation {
     /// Id of the identity.
