@@ -9,6 +9,7 @@
 //!
 //! Each client that follows debug lines has a task and a channel of 256 lines. While somebody
 //! watches flows, a thread reads them from the kernel; each watcher has a channel of 8 batches.
+//! [`InspectService::sample_flows`] is a loop that keeps past totals of the flow history.
 
 #![forbid(unsafe_code)]
 
