@@ -25,3 +25,4 @@ mod tests;
 pub use cluster::{Cluster, Kind};
 pub use finding::{Finding, Severity};
 pub use ingress::{IngressField, review_ingresses};
+pub use service::state::{Backends, EndpointCounts, ServiceState};

@@ -5,6 +5,7 @@ mod port_ranges;
 mod ports;
 mod readiness;
 mod sleep;
+pub(crate) mod state;
 
 use std::collections::HashMap;
 use std::net::IpAddr;

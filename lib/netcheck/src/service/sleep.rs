@@ -100,7 +100,7 @@ fn parse(service: &Service) -> Result<Option<Settings>, Invalid> {
     })
 }
 
-fn state(service: &Service) -> Option<State> {
+pub(super) fn state(service: &Service) -> Option<State> {
     service.status.conditions.as_ref()?;
     State::of(&api::Service {
         status: Some(service.status.clone()),
