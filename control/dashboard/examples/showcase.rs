@@ -235,6 +235,24 @@ async fn workload(client: &Client, namespace: &str, name: &str, replicas: usize)
         &service,
     )
     .await?;
+
+    // No controller runs here, and a Service without endpoints would be shown as broken.
+    let endpoints = (0..replicas.min(100)).map(|number| {
+        json!({
+            "addresses": [format!("10.42.0.{}", number + 1)],
+            "conditions": {"ready": number < ready},
+        })
+    });
+    let slice = json!({
+        "apiVersion": "discovery.k8s.io/v1",
+        "kind": "EndpointSlice",
+        "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
+        "addressType": "IPv4",
+        "ports": [{"name": "http", "port": 8080}],
+        "endpoints": Vec::from_iter(endpoints),
+    });
+    let path = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
+    send(client, "POST", &path, &slice).await?;
     Ok(())
 }
 

@@ -16,6 +16,7 @@ use crate::table::Table;
 
 const JSON: &str = "application/json";
 const DISCOVERY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+const METADATA: &str = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
 /// The timeout for requests to a node.
@@ -71,6 +72,29 @@ impl Api {
     pub(crate) async fn table(&self, path: &str) -> Result<Table, ApiError> {
         self.json(Method::GET, path, TABLE, (JSON, Bytes::new()))
             .await
+    }
+
+    /// Reads a page of a list, undecoded. One of more than `bytes_max` fails with 413.
+    pub(crate) async fn page(
+        &self,
+        path: &str,
+        is_metadata_only: bool,
+        bytes_max: usize,
+    ) -> Result<Vec<u8>, ApiError> {
+        let accept = if is_metadata_only { METADATA } else { JSON };
+        let request = self.send(Method::GET, path, accept, (JSON, Bytes::new()));
+        let mut body = request.await?;
+
+        let mut page = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let data = frame.map_err(internal)?.into_data().unwrap_or_default();
+            if page.len() + data.len() > bytes_max {
+                let code = StatusCode::PAYLOAD_TOO_LARGE;
+                return Err(ApiError::new(code, "the list is too long"));
+            }
+            page.extend_from_slice(&data);
+        }
+        Ok(page)
     }
 
     /// Reads which resources the API has below `/api` or `/apis`.
@@ -181,11 +205,20 @@ impl Api {
         method: Method,
         path: &str,
         accept: &str,
-        (kind, content): (&str, Bytes),
+        content: (&str, Bytes),
     ) -> Result<T, ApiError> {
-        let internal = |error: &dyn ToString| {
-            ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
-        };
+        let body = self.send(method, path, accept, content).await?;
+        let content = body.collect().await.map_err(internal)?.to_bytes();
+        serde_json::from_slice(&content).map_err(internal)
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        accept: &str,
+        (kind, content): (&str, Bytes),
+    ) -> Result<Body, ApiError> {
         let request = Request::builder()
             .method(method)
             .uri(uri(path)?)
@@ -193,16 +226,13 @@ impl Api {
             .header(header::CONTENT_TYPE, kind)
             .header(header::USER_AGENT, USER_AGENT)
             .body(full(content))
-            .map_err(|error| internal(&error))?;
-        let response = check(self.0.send(request).await).await?;
-        let content = response
-            .into_body()
-            .collect()
-            .await
-            .map_err(|error| internal(&error))?
-            .to_bytes();
-        serde_json::from_slice(&content).map_err(|error| internal(&error))
+            .map_err(internal)?;
+        Ok(check(self.0.send(request).await).await?.into_body())
     }
+}
+
+pub(crate) fn internal(error: impl ToString) -> ApiError {
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error)
 }
 
 pub(crate) fn kernel_path(node: &str, noun: &str) -> String {

@@ -10,11 +10,13 @@
 //! * Everything on a page comes from requests that its user may make. The counts on the overview
 //!   (`summary`) and the map of connections (`network`) are shared by all users, but each user sees
 //!   only counts of objects that they may list, and the map only with access to `nodes/proxy`.
+//!   Findings (`check`) are shared only by users who may list the same kinds.
 //! * A request that changes something comes from a page of this site (`session`).
 //! * No page needs another host, and its Content-Security-Policy allows none.
 //!
 //! Tasks: one watch for each resource that `summary` counts. While the connection map is open,
-//! there is a stream from each node (`network::traffic`).
+//! there is a stream from each node (`network::traffic`). Each check is a task, and a thread of
+//! low priority.
 //!
 //! [`Site`]: skep_apiserver::Site
 
@@ -23,6 +25,7 @@
 mod answer;
 mod api;
 mod assets;
+mod check;
 mod escape;
 mod frame;
 mod kind;
@@ -34,6 +37,7 @@ mod session;
 mod summary;
 mod table;
 mod tone;
+mod turns;
 mod visit;
 
 use std::pin::Pin;
@@ -43,9 +47,10 @@ use http::{Request, Response};
 use skep_apiserver::{Body, Caller, Site};
 use tokio_util::sync::CancellationToken;
 
+use self::check::Checker;
 use self::network::FlowCollector;
-use self::route::Shared;
 use self::summary::Summary;
+use self::visit::Shared;
 
 /// The pages at `/ui`.
 pub struct Dashboard {
@@ -59,8 +64,14 @@ impl Dashboard {
     pub fn start(client: &kube::Client, stop: &CancellationToken) -> Self {
         let summary = Summary::start(client, stop);
         let collector = FlowCollector::new(client, stop);
+        let checker = Arc::new(Checker::new(Arc::clone(&summary)));
+        let shared = Shared {
+            summary,
+            checker,
+            collector,
+        };
         Self {
-            shared: Arc::new(Shared { summary, collector }),
+            shared: Arc::new(shared),
         }
     }
 }

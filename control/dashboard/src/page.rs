@@ -1,6 +1,7 @@
 //! The pages.
 
 pub(crate) mod action;
+mod findings;
 pub(crate) mod list;
 pub(crate) mod log;
 pub(crate) mod more;

@@ -10,17 +10,9 @@ use skep_apiserver::{Body, Caller};
 
 use crate::api::{Api, ApiError};
 use crate::kind::{Kind, MORE, SECTIONS};
-use crate::network::FlowCollector;
 use crate::resource::Resource;
-use crate::summary::Summary;
-use crate::visit::{Query, Visit};
+use crate::visit::{Query, Shared, Visit};
 use crate::{answer, assets, escape, frame, page, session};
-
-/// The state that the pages of all users share.
-pub(crate) struct Shared {
-    pub summary: Arc<Summary>,
-    pub collector: FlowCollector,
-}
 
 /// A dashboard form of a signed-in user, such as an object as YAML. A longer one gets 413.
 #[doc(alias = "limit")]
@@ -106,7 +98,7 @@ async fn get(
         return streamed.unwrap_or_else(|error| plain(&error));
     }
     let has_token = session::has_token(request.headers());
-    let visit = match Visit::new(api, has_token, query, Arc::clone(&shared.summary)).await {
+    let visit = match Visit::new(api, has_token, query, shared).await {
         Ok(visit) => visit,
         Err(error) => return not_signed_in(&error, &target),
     };
@@ -167,7 +159,7 @@ async fn post(
         Api::new(caller.clone()),
         session::has_token(&headers),
         query,
-        Arc::clone(&shared.summary),
+        shared,
     )
     .await
     {

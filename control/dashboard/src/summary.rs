@@ -172,6 +172,12 @@ impl Summary {
         )
     }
 
+    pub(crate) fn has_namespace(&self, name: &str) -> bool {
+        let key = (String::new(), name.to_owned());
+        self.read("namespaces")
+            .is_some_and(|tally| tally.facts.contains_key(&key))
+    }
+
     /// The names of all namespaces.
     pub(crate) fn namespaces(&self) -> Vec<String> {
         let tally = self.read("namespaces");

@@ -42,6 +42,13 @@ pub(crate) struct Row {
     pub object: Value,
 }
 
+/// A column that the API's table lacks.
+pub(crate) struct AddedColumn<'a> {
+    pub title: &'static str,
+    /// The content for a namespace and a name.
+    pub cell: Box<dyn Fn(&str, &str) -> Html + 'a>,
+}
+
 impl Row {
     fn meta(&self, field: &str) -> &str {
         self.object["metadata"][field].as_str().unwrap_or_default()
@@ -73,6 +80,17 @@ impl Table {
         chosen: Option<&str>,
         spans_namespaces: bool,
     ) -> Html {
+        self.view_with(kind, chosen, spans_namespaces, &[])
+    }
+
+    /// The same, with further columns after the name and the namespace.
+    pub(crate) fn view_with(
+        &self,
+        kind: &Kind<'_>,
+        chosen: Option<&str>,
+        spans_namespaces: bool,
+        added: &[AddedColumn<'_>],
+    ) -> Html {
         let shown = |column: &&(usize, &Column)| {
             column.1.priority == 0 || kind.wide.contains(&&*column.1.name)
         };
@@ -87,6 +105,7 @@ impl Table {
                         @for (number, (_, column)) in columns.iter().enumerate() {
                             th scope="col" title=(column.description) { (column.name) }
                             @if number == 0 && spans_namespaces { th scope="col" { "Namespace" } }
+                            @if number == 0 { @for column in added { th scope="col" { (column.title) } } }
                         }
                     } }
                     tbody {
@@ -97,6 +116,9 @@ impl Table {
                                     @if number == 0 && spans_namespaces {
                                         td data-label="Namespace" { (row.meta("namespace")) }
                                     }
+                                    @if number == 0 { @for column in added {
+                                        td data-label=(column.title) { ((column.cell)(row.meta("namespace"), row.meta("name"))) }
+                                    } }
                                 }
                             }
                         }

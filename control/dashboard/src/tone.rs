@@ -21,15 +21,18 @@ const GOOD: [&str; 8] = [
     "Normal",
     "True",
 ];
-const QUIET: [&str; 6] = [
+const QUIET: [&str; 9] = [
     "Completed",
     "Complete",
     "Succeeded",
     "Suspended",
     "Released",
     "Cordoned",
+    "Asleep",
+    "Scaled to zero",
+    "Other",
 ];
-const WAITING: [&str; 8] = [
+const WAITING: [&str; 10] = [
     "Pending",
     "Starting",
     "ContainerCreating",
@@ -38,6 +41,8 @@ const WAITING: [&str; 8] = [
     "Not ready",
     "Ready,SchedulingDisabled",
     "Updating",
+    "Suspect",
+    "No backends",
 ];
 
 impl Tone {

@@ -6,17 +6,27 @@ use std::sync::Arc;
 use futures::future::join_all;
 
 use crate::api::{Api, ApiError};
+use crate::check::Checker;
 use crate::escape::query;
 use crate::kind::{Kind, MORE, NAMESPACES, PODS};
+use crate::network::FlowCollector;
 use crate::summary::Summary;
 
 /// Maximum namespaces in which access is checked for a user who cannot list all of them.
 const CHECKED_MAX: usize = 500;
 
+/// The state that the pages of all users share.
+pub(crate) struct Shared {
+    pub summary: Arc<Summary>,
+    pub checker: Arc<Checker>,
+    pub collector: FlowCollector,
+}
+
 /// The context that every page gets.
 pub(crate) struct Visit {
     pub api: Api,
     pub summary: Arc<Summary>,
+    pub checker: Arc<Checker>,
     /// The user's name.
     pub user: String,
     /// Whether the user can sign out.
@@ -64,14 +74,14 @@ impl Visit {
         api: Api,
         has_token: bool,
         query: Query,
-        summary: Arc<Summary>,
+        shared: &Shared,
     ) -> Result<Self, ApiError> {
         let (user, sees_all, lists) = futures::join!(
             api.user(),
             api.may("list", &PODS, "", None),
             api.may("list", &NAMESPACES, "", None)
         );
-        let mut namespaces = summary.namespaces();
+        let mut namespaces = shared.summary.namespaces();
         if !lists {
             namespaces.truncate(CHECKED_MAX);
             let may = join_all(
@@ -87,7 +97,8 @@ impl Visit {
         let namespace = chosen.or_else(|| namespaces.first().filter(|_| !sees_all).cloned());
         Ok(Self {
             api,
-            summary,
+            summary: Arc::clone(&shared.summary),
+            checker: Arc::clone(&shared.checker),
             user: user?,
             has_token,
             namespace,

@@ -119,11 +119,29 @@ impl Test {
         }
     }
 
-    /// Lets a user read the pods of a namespace.
-    async fn let_read(&self, user: &str, namespace: &str) {
-        let rule = json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get", "list"]});
+    async fn namespace(&self, name: &str) {
+        let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+        self.create("/api/v1/namespaces", &object).await;
+    }
+
+    /// A Service for the pods with the label `app`. An empty one stands for no selector.
+    async fn service(&self, namespace: &str, name: &str, app: &str) {
+        let selector = (!app.is_empty()).then(|| json!({"app": app}));
+        let service = json!({
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {"name": name},
+            "spec": {"selector": selector, "ports": [{"port": 80}]},
+        });
+        let path = format!("/api/v1/namespaces/{namespace}/services");
+        self.create(&path, &service).await;
+    }
+
+    /// Lets a user read some core resources in a namespace.
+    async fn let_read(&self, user: &str, namespace: &str, resources: &[&str]) {
+        let rule = json!({"apiGroups": [""], "resources": resources, "verbs": ["get", "list"]});
         let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole",
-            "metadata": {"name": "reader"}, "rules": [rule]});
+            "metadata": {"name": user}, "rules": [rule]});
         self.create("/apis/rbac.authorization.k8s.io/v1/clusterroles", &role)
             .await;
         let binding = json!({
@@ -133,7 +151,7 @@ impl Test {
             "roleRef": {
                 "apiGroup": "rbac.authorization.k8s.io",
                 "kind": "ClusterRole",
-                "name": "reader",
+                "name": user,
             },
             "subjects": [{
                 "apiGroup": "rbac.authorization.k8s.io",
@@ -161,12 +179,10 @@ fn location(response: &Response<Body>) -> &str {
 async fn users_see_only_what_they_may_list() {
     let test = Test::start().await;
     for namespace in ["blue", "green"] {
-        let object =
-            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}});
-        test.create("/api/v1/namespaces", &object).await;
+        test.namespace(namespace).await;
         test.pod(namespace, &format!("pod-of-{namespace}")).await;
     }
-    test.let_read("jane", "blue").await;
+    test.let_read("jane", "blue", &["pods"]).await;
     let jane = UserInfo::authenticated("jane", &[]);
     let all = test.wait_for(&admin(), "/ui/", "<strong>2</strong>").await;
     assert!(
@@ -208,14 +224,167 @@ async fn users_see_only_what_they_may_list() {
     assert!(refused.contains("cannot get resource"), "{refused}");
 }
 
+/// The row of a Service in a list.
+fn row<'a>(page: &'a str, name: &str) -> &'a str {
+    let (_, table) = page.split_once("<tbody>").unwrap();
+    let (_, rest) = table.split_once(&format!(">{name}</a></th>")).unwrap();
+    rest.split_once("</tr>").unwrap().0
+}
+
+#[tokio::test]
+async fn broken_services_are_marked_and_backends_are_counted() {
+    let test = Test::start().await;
+    test.namespace("blue").await;
+    test.service("blue", "typo", "wbe").await;
+    test.service("blue", "manual", "").await;
+    for (family, prefix) in [("IPv4", "192.0.2."), ("IPv6", "2001:db8::")] {
+        let endpoint = |host: u8, ready: bool, terminating: bool| {
+            let conditions = json!({"ready": ready, "terminating": terminating});
+            json!({"addresses": [format!("{prefix}{host}")], "conditions": conditions})
+        };
+        let slice = json!({
+            "apiVersion": "discovery.k8s.io/v1",
+            "kind": "EndpointSlice",
+            "metadata": {
+                "name": family.to_lowercase(),
+                "labels": {"kubernetes.io/service-name": "manual"},
+            },
+            "addressType": family,
+            "ports": [{"port": 80}],
+            "endpoints": [
+                endpoint(1, true, false),
+                endpoint(2, true, false),
+                endpoint(3, false, false),
+                endpoint(4, false, true),
+            ],
+        });
+        let path = "/apis/discovery.k8s.io/v1/namespaces/blue/endpointslices";
+        test.create(path, &slice).await;
+    }
+
+    let overview = test.wait_for(&admin(), "/ui/", "1 broken").await;
+    let first = overview.split_once("<section").unwrap().1;
+    let first = first.split_once("</section>").unwrap().0;
+    assert!(first.contains("SelectorMatchesNothing"), "{first}");
+    assert!(first.contains("/ui/services/blue/typo"), "{first}");
+    assert!(
+        !first.contains("manual") && !first.contains("without"),
+        "{first}"
+    );
+
+    let (_, list) = test.get(admin(), "/ui/services").await;
+    let typo = row(&list, "typo");
+    assert!(
+        typo.contains("state bad") && typo.contains("0 ready"),
+        "{typo}"
+    );
+    let manual = row(&list, "manual");
+    for text in ["state good", ">2 ready", ">1 not ready", " 1 terminating"] {
+        assert!(manual.contains(text), "no {text:?} in {manual}");
+    }
+
+    let (_, page) = test.get(admin(), "/ui/services/blue/typo").await;
+    assert!(page.contains("Remedy: "), "{page}");
+}
+
+#[tokio::test]
+async fn findings_come_only_from_objects_that_the_user_may_list() {
+    let test = Test::start().await;
+    for namespace in ["blue", "green"] {
+        test.namespace(namespace).await;
+        test.service(namespace, &format!("of-{namespace}"), "wbe")
+            .await;
+    }
+    let pod = json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": "confidential", "labels": {"app": "web"}},
+        "spec": {"containers": [{"name": "main", "image": "busybox:1"}]},
+    });
+    test.create("/api/v1/namespaces/blue/pods", &pod).await;
+    test.let_read("pods", "blue", &["pods"]).await;
+    test.let_read("services", "blue", &["services"]).await;
+    test.let_read("both", "blue", &["pods", "services"]).await;
+    let user = |name| UserInfo::authenticated(name, &[]);
+
+    // The administrator's reports exist first, so that others could be given them.
+    let blue = "/ui/?namespace=blue";
+    test.wait_for(&admin(), "/ui/", "of-green").await;
+    test.wait_for(&admin(), blue, "confidential").await;
+
+    let own = test.wait_for(&user("both"), "/ui/", "confidential").await;
+    assert!(!own.contains("of-green"), "{own}");
+    let partial = test
+        .wait_for(&user("services"), blue, "you may not list")
+        .await;
+    assert!(!partial.contains("confidential"), "{partial}");
+    for (name, path) in [
+        ("pods", blue),
+        ("both", "/ui/?namespace=green"),
+        ("both", "/ui/services?namespace=green"),
+        ("services", "/ui/"),
+    ] {
+        let (_, page) = test.get(user(name), path).await;
+        assert!(!page.contains("Network check"), "{name} at {path}: {page}");
+    }
+
+    // A cached report does not outlast the permission.
+    let binding = "/apis/rbac.authorization.k8s.io/v1/namespaces/blue/rolebindings/both";
+    let request = Request::delete(binding).body(body("")).unwrap();
+    assert!(
+        test.api
+            .caller(admin())
+            .send(request)
+            .await
+            .status()
+            .is_success()
+    );
+    let refused = test.wait_for(&user("both"), blue, "not allowed").await;
+    assert!(!refused.contains("of-blue"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_namespace_with_many_findings_hides_no_other() {
+    let test = Test::start().await;
+    for namespace in ["a-hog", "quiet"] {
+        test.namespace(namespace).await;
+    }
+    for number in 0..30 {
+        test.service("a-hog", &format!("s{number}"), "none").await;
+    }
+    test.service("quiet", "victim", "none").await;
+
+    let page = test.wait_for(&admin(), "/ui/", "23 more findings").await;
+    assert!(page.contains("victim"), "{page}");
+}
+
+#[tokio::test]
+async fn a_namespace_that_is_too_large_to_check_hides_no_other() {
+    let test = Test::start().await;
+    for namespace in ["a-hog", "quiet"] {
+        test.namespace(namespace).await;
+    }
+    let container = json!({"name": "main", "image": "busybox:1", "args": ["a".repeat(1 << 20)]});
+    for number in 0..129 {
+        let pod = json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": format!("p{number}")},
+            "spec": {"containers": [container]},
+        });
+        test.create("/api/v1/namespaces/a-hog/pods", &pod).await;
+    }
+    test.service("quiet", "victim", "none").await;
+
+    let page = test.wait_for(&admin(), "/ui/", "victim").await;
+    let warning = "Too large to check here: namespace a-hog.";
+    assert!(page.contains(warning), "{page}");
+}
+
 #[tokio::test]
 async fn services_beyond_the_first_chunk_are_found_by_name_type_address_and_port() {
     let test = Test::start().await;
-    test.create(
-        "/api/v1/namespaces",
-        &json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "blue"}}),
-    )
-    .await;
+    test.namespace("blue").await;
     let create = async |name: String, spec: Value| {
         let service = json!({
             "apiVersion": "v1",

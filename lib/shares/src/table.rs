@@ -171,6 +171,14 @@ shares! {
             owner_waiters: 64,
         }
 
+        /// The dashboard's checks of Services, Ingresses and policies. Those of the whole cluster
+        /// count as one namespace. Beyond its share, pages show the last report.
+        DASHBOARD_CHECKS by Namespace in "control/dashboard/src/check.rs": Pool {
+            permits: 3,
+            owner_permits: 1,
+            owner_waiters: 8,
+        }
+
         /// Requests of `skep net wait`. Further ones get 429.
         NET_WAITS by Namespace in "control/netserver/src/site.rs": Pool {
             permits: 1_024,

@@ -27,6 +27,9 @@ const END_TO_END: [&str; 7] = [
 
 const FUZZER: &str = "package(skep-fuzz-objects) & test(generated_objects_disturb_nobody)";
 
+/// Stores more than 128 MiB.
+const DASHBOARD: &str = "package(skep-dashboard) & test(too_large_to_check)";
+
 /// The simulations that run up to hundreds of seeds.
 pub(super) const SIMULATIONS: &str =
     "binary_id(skep-sim::it) - test(seeds_pass_and_are_repeatable)";
@@ -34,7 +37,7 @@ pub(super) const SIMULATIONS: &str =
 /// A nextest filterset of all long tests.
 pub(super) fn filterset() -> String {
     format!(
-        "(package(skep-e2e) & ({})) | ({FUZZER}) | ({SIMULATIONS})",
+        "(package(skep-e2e) & ({})) | ({FUZZER}) | ({DASHBOARD}) | ({SIMULATIONS})",
         END_TO_END.join(" | ")
     )
 }

@@ -7,7 +7,9 @@ use maud::{Html, html};
 use serde_json::Value;
 use skep_apiserver::Body;
 
+use super::findings;
 use crate::api::ApiError;
+use crate::check::Checked;
 use crate::escape::query;
 use crate::frame::{Page, refused};
 use crate::kind::{EVENTS, Kind, SERVICES, Section};
@@ -42,7 +44,9 @@ pub(crate) async fn of_kinds(
     title: &str,
     kinds: &[&Kind<'_>],
 ) -> Response<Body> {
-    let tables = join_all(kinds.iter().map(|kind| rows(visit, kind))).await;
+    let tables = join_all(kinds.iter().map(|kind| rows(visit, kind)));
+    let (tables, checked) = futures::join!(tables, check(visit, kinds));
+    let chosen = visit.namespace.as_deref();
     let is_single = kinds.len() == 1;
     // Sections often have kinds that nobody uses.
     let is_empty =
@@ -59,12 +63,14 @@ pub(crate) async fn of_kinds(
             (filter(visit, section, visit.query.get("kind")))
         }
         div #live {
+            (findings::section(visit, &checked))
             @for (kind, table) in kinds.iter().zip(&tables).filter(|(_, table)| !is_empty(table)) {
                 section aria-label=(kind.title) {
-                    @if !is_single { h2 { (kind.title) } }
+                    @if !is_single || !matches!(checked, Checked::Unavailable) { h2 { (kind.title) } }
                     @match table {
                         Ok(table) => {
-                            (table.view(kind, visit.namespace.as_deref(), visit.namespace.is_none()))
+                            @let added = checked.report().map(|report| findings::columns(report, kind));
+                            (table.view_with(kind, chosen, chosen.is_none(), &added.unwrap_or_default()))
                             (more(visit, section, kind, table))
                         }
                         Err(error) => (refused(error)),
@@ -85,6 +91,18 @@ pub(crate) async fn of_kinds(
         content,
     }
     .render(visit)
+}
+
+/// Runs no check for a page whose kinds have no findings.
+async fn check(visit: &Visit, kinds: &[&Kind<'_>]) -> Checked {
+    if kinds
+        .iter()
+        .all(|kind| findings::checked_kind(kind).is_none())
+    {
+        return Checked::Unavailable;
+    }
+    let namespace = visit.namespace.as_deref();
+    visit.checker.report(&visit.api, namespace).await
 }
 
 pub(super) fn filter(visit: &Visit, section: &Section, only: &str) -> Html {

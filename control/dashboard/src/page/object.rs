@@ -16,8 +16,8 @@ use crate::api::ApiError;
 use crate::escape::query;
 use crate::frame::{Page, refused};
 use crate::kind::{EVENTS, Kind, NODES, PODS, SERVICES};
-use crate::page::action;
 use crate::page::list::latest_first;
+use crate::page::{action, findings};
 use crate::table::Table;
 use crate::tone::Tone;
 use crate::visit::Visit;
@@ -45,7 +45,8 @@ pub(crate) async fn show(
     let kernel = OptionFuture::from(
         (kind.plural == SERVICES.plural).then(|| kernel::view(visit, namespace, name)),
     );
-    let (buttons, events, pods, kernel) = futures::join!(
+    let (findings, buttons, events, pods, kernel) = futures::join!(
+        check(visit, kind, namespace, name),
         action::buttons(visit, kind, namespace, &object),
         events(visit, kind, &object),
         pods,
@@ -57,6 +58,7 @@ pub(crate) async fn show(
         (action::notice(visit))
         (buttons)
         div #live {
+            @if let Some(findings) = findings { (findings) }
             (fields::view(visit, kind, namespace, &object))
             @if kind.plural == PODS.plural { (containers::view(visit, namespace, &object)) }
             (data::view(visit, kind, &object))
@@ -110,6 +112,17 @@ pub(crate) fn head(visit: &Visit, kind: &Kind<'_>, namespace: &str, name: &str, 
             }
         }
     }
+}
+
+/// The findings about an object. `None` if it has not been checked.
+async fn check(visit: &Visit, kind: &Kind<'_>, namespace: &str, name: &str) -> Option<Html> {
+    let kind = findings::checked_kind(kind)?;
+    // The scope of the list that led here, because some findings span namespaces.
+    let scope = visit.namespace.as_ref().map(|_| namespace);
+    let checked = visit.checker.report(&visit.api, scope).await;
+    let report = checked.report()?;
+    let subject = report.subject(kind, namespace, name)?;
+    Some(findings::of_object(visit, report, subject))
 }
 
 /// The query for the pods that belong to an object. `None` if a kind has none.

@@ -9,8 +9,10 @@ use maud::{Html, html};
 use skep_apiserver::Body;
 use skep_registry::human_duration;
 
+use super::findings;
+use crate::check::Checked;
 use crate::frame::Page;
-use crate::kind::{EVENTS, Kind, PODS};
+use crate::kind::{EVENTS, Kind, PODS, SERVICES};
 use crate::summary::{Key, Problem};
 use crate::tone::Tone;
 use crate::visit::Visit;
@@ -43,14 +45,25 @@ pub(crate) async fn show(visit: &Visit) -> Response<Body> {
             .await
             .then_some(kind)
     }));
-    let allowed: Vec<&Kind<'_>> = allowed.await.into_iter().flatten().collect();
+    let namespace = visit.namespace.as_deref();
+    let (allowed, checked) = futures::join!(allowed, visit.checker.report(&visit.api, namespace));
+    let allowed: Vec<&Kind<'_>> = allowed.into_iter().flatten().collect();
+
     let title = visit.namespace.as_deref().unwrap_or("Cluster");
     let content = html! {
         h1 { (title) }
         div #live {
-            @if allowed.is_empty() { p.problem { "You are not allowed to list anything here. Ask an administrator for a role." } }
-            @else { (problems(visit, &allowed, now)) }
-            div.tiles { @for kind in allowed.iter().filter(|kind| kind.plural != EVENTS.plural) { (tile(visit, kind)) } }
+            (findings::section(visit, &checked))
+            @if !allowed.is_empty() { (problems(visit, &allowed, now)) }
+            @else if matches!(checked, Checked::Unavailable) {
+                p.problem { "You are not allowed to list anything here. Ask an administrator for a role." }
+            }
+            div.tiles {
+                @if let Some(report) = checked.report() { (tile(visit, &SERVICES, &report.counts)) }
+                @for kind in allowed.iter().filter(|kind| kind.plural != EVENTS.plural) {
+                    (tile(visit, kind, &visit.summary.counts(kind.plural, namespace)))
+                }
+            }
             @if allowed.iter().any(|kind| kind.plural == EVENTS.plural) { (warnings(visit, now)) }
         }
     };
@@ -77,8 +90,8 @@ fn problems(visit: &Visit, allowed: &[&Kind<'_>], now: Timestamp) -> Html {
     let found: Vec<_> = found.filter(|(_, (count, _))| *count > 0).collect();
     html! {
         section aria-labelledby="attention" {
-            h2 #attention { "Needs attention" }
-            @if found.is_empty() { p.calm { "Nothing." } }
+            h2 #attention { "Workloads and nodes" }
+            @if found.is_empty() { p.calm { "Nothing needs attention." } }
             @else {
                 ul.troubles {
                     @for (kind, (count, problems)) in &found {
@@ -116,10 +129,7 @@ fn line(
 }
 
 /// A kind's object count, by state. Empty for unused kinds.
-fn tile(visit: &Visit, kind: &Kind<'_>) -> Html {
-    let counts = visit
-        .summary
-        .counts(kind.plural, visit.namespace.as_deref());
+fn tile(visit: &Visit, kind: &Kind<'_>, counts: &BTreeMap<&'static str, usize>) -> Html {
     let total: usize = counts.values().sum();
     if total == 0 && kind.plural != PODS.plural {
         return html! {};
@@ -128,9 +138,9 @@ fn tile(visit: &Visit, kind: &Kind<'_>) -> Html {
         a.tile href=(visit.link(&format!("/ui/{}", kind.section()))) {
             span.title { (kind.title) }
             strong { (total) }
-            (bar(&counts, total))
+            (bar(counts, total))
             span.legend {
-                @for (class, count) in &counts {
+                @for (class, count) in counts {
                     span.state.(Tone::of_state(class).class()) { (count) " " (class.to_lowercase()) }
                 }
             }
