@@ -3,6 +3,7 @@
 mod drawing;
 mod flow;
 mod graph;
+mod layout;
 mod traffic;
 
 pub(crate) use self::drawing::draw;

@@ -83,10 +83,25 @@ addEventListener('keydown', (event) => {
 // The map of connections. The server sends it whenever it changes.
 const map = one('[data-stream]');
 if (map) {
+  // Fades all but one workload, its lines, and the workloads at their other ends.
+  const highlight = () => {
+    const chosen = (one('.workload:hover') ?? one('.workload:focus'))?.dataset.name;
+    const near = new Set();
+    for (const line of map.querySelectorAll('[data-from]')) {
+      const ends = [line.dataset.from, line.dataset.to];
+      const isShown = !chosen || ends.includes(chosen);
+      line.classList.toggle('faded', !isShown);
+      if (isShown) ends.forEach((end) => near.add(end));
+    }
+    for (const box of map.querySelectorAll('.workload')) box.classList.toggle('faded', !near.has(box.dataset.name));
+  };
+  for (const type of ['pointerover', 'pointerleave', 'focusin', 'focusout']) map.addEventListener(type, highlight);
+
   new EventSource(map.dataset.stream).addEventListener('message', ({ data }) => {
     const now = map.cloneNode(false);
     now.append(...new DOMParser().parseFromString(data, 'text/html').body.childNodes);
     morph(map, now);
+    highlight();
   });
 }
 

@@ -1,183 +1,226 @@
-//! Draws the map: clients on the left, their servers to the right.
+//! Draws the map. All text has room of its own in or below a box, so none covers another.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
 
 use maud::{Html, html};
 
-use super::graph::Link;
+use super::graph::{Link, rate};
+use super::layout::{COLUMNS_FITTING, Edge, Layout, Place};
 
 /// In pixels.
-const BOX_WIDTH: usize = 190;
-const BOX_HEIGHT: usize = 40;
-const COLUMN: usize = 330;
-const ROW: usize = 56;
-const MARGIN: usize = 16;
-/// The straight length of a line before it bends.
-const BEND: usize = (COLUMN - BOX_WIDTH) / 2;
+const BOX_WIDTH: usize = 148;
+const BOX_HEIGHT: usize = 34;
+const BOX_GAP: usize = 8;
+const REFUSAL_HEIGHT: usize = 14;
+const PADDING: usize = 8;
+const MARGIN: usize = 14;
+/// The space between columns. A map with few columns has more.
+const GAP_MIN: usize = 64;
+const GAP_MAX: usize = 200;
+/// How far a line within one column bends to the right.
+const LOOP_WIDTH: usize = 28;
 
-/// Longer chains continue in the last column.
-const COLUMNS_MAX: usize = 5;
+/// The characters that fit a box, in the large and in the small font. Tooltips have the full text.
+const NAME_LEN_MAX: usize = 17;
+const DETAIL_LEN_MAX: usize = 21;
 
-/// Longer names are truncated. The full name is the box's title.
-const NAME_LEN_MAX: usize = 24;
+/// The causes of refusals below a box. The table has all.
+const REFUSALS_MAX: usize = 3;
 
 type Links<'a> = [(&'a str, &'a str, &'a Link)];
 
-/// Column and row of each name.
-type Places<'a> = BTreeMap<&'a str, (usize, usize)>;
+/// The content of a box.
+#[derive(Default)]
+struct Workload<'a> {
+    /// Of the connections to it.
+    bytes_per_second: u64,
+    /// The policies or reasons that refused connections to it.
+    refusals: BTreeSet<&'a str>,
+}
+
+/// Turns columns into pixels.
+#[derive(Clone, Copy)]
+struct Grid {
+    gap: usize,
+}
 
 /// Draws the links.
 pub(crate) fn draw(links: &Links<'_>) -> Html {
-    let places = places(links);
-    let columns = places
-        .values()
-        .map(|(column, _)| column + 1)
-        .max()
-        .unwrap_or_default();
-    let rows = places
-        .values()
-        .map(|(_, row)| row + 1)
-        .max()
-        .unwrap_or_default();
-    // On the right, there is room for lines that go back.
-    let width = columns.saturating_sub(1) * COLUMN + BOX_WIDTH + BEND + 2 * MARGIN;
-    let height = rows * ROW + 2 * MARGIN - (ROW - BOX_HEIGHT);
+    let workloads = workloads(links);
+    let names = Vec::from_iter(workloads.keys().copied());
+    let index = |name: &str| names.partition_point(|other| *other < name);
+    let edges = Vec::from_iter(links.iter().map(|(from, to, _)| (index(from), index(to))));
+    let heights = Vec::from_iter(workloads.values().map(Workload::height));
+    let layout = Layout::new(&heights, &edges);
+
+    let grid = Grid::new(layout.columns);
+    let width = grid.left(layout.columns.saturating_sub(1)) + BOX_WIDTH + LOOP_WIDTH;
+    let height = layout.height.saturating_sub(BOX_GAP) + 2 * MARGIN;
+    // Further columns scroll, because their text would be too small.
+    let shrinks = layout.columns <= COLUMNS_FITTING + 1;
+
+    // Refused lines are on top of the others.
+    let mut lines = Vec::from_iter(links.iter().zip(edges).zip(&layout.lanes));
+    lines.sort_by_key(|(((.., link), _), _)| link.refused > 0);
     html! {
-        svg.map width=(width) height=(height) viewBox=(format!("0 0 {width} {height}")) role="img"
+        svg.map.shrinks[shrinks] width=(width) height=(height) viewBox=(format!("0 0 {width} {height}")) role="group"
             aria-label="Map of connections. The table below has the same content." {
-            @for (from, to, link) in links { (line(places[from], places[to], link)) }
-            @for (name, place) in &places { (workload(name, *place)) }
+            defs { (arrowhead("forwarded")) (arrowhead("refused")) }
+            g { @for ((link, edge), lanes) in lines { (line(*link, &grid.path(&layout, edge, lanes))) } }
+            @for ((name, workload), place) in workloads.iter().zip(&layout.boxes) {
+                (workload.view(name, grid.corner(*place)))
+            }
         }
     }
 }
 
-/// The upper left corner of a box.
-fn corner((column, row): (usize, usize)) -> (usize, usize) {
-    (MARGIN + column * COLUMN, MARGIN + row * ROW)
+fn workloads<'a>(links: &Links<'a>) -> BTreeMap<&'a str, Workload<'a>> {
+    let mut workloads = BTreeMap::<&str, Workload<'_>>::new();
+    for (from, to, link) in links {
+        workloads.entry(from).or_default();
+        let server = workloads.entry(to).or_default();
+        let bytes_per_second = link.bytes_per_second();
+        server.bytes_per_second = server.bytes_per_second.saturating_add(bytes_per_second);
+        if server.refusals.len() < REFUSALS_MAX {
+            server.refusals.extend(refusal(link));
+        }
+    }
+    workloads
 }
 
-fn line(from: (usize, usize), to: (usize, usize), link: &Link) -> Html {
-    let start = corner(from);
-    let end = corner(to);
-    let y1 = start.1 + BOX_HEIGHT / 2;
-    let y2 = end.1 + BOX_HEIGHT / 2;
-    let x1 = start.0 + BOX_WIDTH;
-    // Lines to the same or an earlier column leave and arrive on the right.
-    let (x2, x3) = if to.0 > from.0 {
-        (end.0, end.0 - BEND)
+/// The policy or reason that refused a link's connections.
+fn refusal(link: &Link) -> Option<&str> {
+    let cause = link.policy.as_deref().or(link.reason.as_deref());
+    (link.refused > 0).then(|| cause.unwrap_or("refused"))
+}
+
+fn arrowhead(verdict: &str) -> Html {
+    html! {
+        marker id=(format!("arrow-{verdict}")) markerUnits="userSpaceOnUse" orient="auto"
+            markerWidth="7" markerHeight="8" refX="7" refY="4" {
+            polygon points="0,0 7,4 0,8" {}
+        }
+    }
+}
+
+fn line((from, to, link): (&str, &str, &Link), path: &str) -> Html {
+    let verdict = if link.refused > 0 {
+        "refused"
     } else {
-        (end.0 + BOX_WIDTH, end.0 + BOX_WIDTH + BEND)
+        "forwarded"
     };
-    let path = format!("M{x1} {y1}C{} {y1} {x3} {y2} {x2} {y2}", x1 + BEND);
-    let is_refused = link.refused > 0;
     // One more pixel per tenfold increase in connections, or in bytes from 10 kB/s on.
-    let width = 1
-        + (link.forwarded + link.refused)
-            .max(link.bytes_per_second() / 1_000)
-            .max(1)
-            .ilog10()
-            .min(4);
-    let x = usize::midpoint(x1 + BEND, x3);
-    let y = usize::midpoint(y1, y2);
+    let load = (link.forwarded + link.refused).max(link.bytes_per_second() / 1_000);
+    let width = 1 + load.max(1).ilog10().min(3);
     html! {
-        path.(if is_refused { "refused" } else { "forwarded" }) d=(path) stroke-width=(width) {}
-        @if is_refused {
-            text.why x=(x) y=(y - 5) text-anchor="middle" {
-                (link.policy.as_deref().or(link.reason.as_deref()).unwrap_or("refused"))
+        path.(verdict) d=(path) stroke-width=(width) marker-end=(format!("url(#arrow-{verdict})"))
+            data-from=(from) data-to=(to) {
+            title {
+                (from) " → " (to)
+                @if let Some(rate) = link.rate() { ", " (rate) }
+                @if let Some(cause) = refusal(link) { ", refused: " (cause) }
             }
-        } @else if let Some(rate) = link.rate() {
-            text.in x=(x) y=(y - 5) text-anchor="middle" { (rate) }
         }
     }
 }
 
-fn workload(name: &str, place: (usize, usize)) -> Html {
-    let (x, y) = corner(place);
-    let (namespace, short) = name.split_once('/').unwrap_or(("", name));
-    let cut = short
-        .char_indices()
-        .nth(NAME_LEN_MAX)
-        .map_or(short, |(end, _)| &short[..end]);
-    html! {
-        g {
-            title { (name) }
-            rect x=(x) y=(y) width=(BOX_WIDTH) height=(BOX_HEIGHT) rx="6" {}
-            text x=(x + 12) y=(y + if namespace.is_empty() { 25 } else { 17 }) {
-                (cut) @if cut.len() < short.len() { "…" }
+impl Workload<'_> {
+    fn height(&self) -> usize {
+        BOX_HEIGHT + self.refusals.len() * REFUSAL_HEIGHT + BOX_GAP
+    }
+
+    fn view(&self, name: &str, (x, y): (usize, usize)) -> Html {
+        let (namespace, short) = name.split_once('/').unwrap_or(("", name));
+        let rate = rate(self.bytes_per_second).unwrap_or_default();
+        let namespace_len_max = DETAIL_LEN_MAX.saturating_sub(rate.len() + 1);
+        html! {
+            g.workload.refusing[!self.refusals.is_empty()] data-name=(name) tabindex="0" {
+                title { (name) }
+                rect x=(x) y=(y) width=(BOX_WIDTH) height=(BOX_HEIGHT) rx="6" {}
+                text x=(x + PADDING) y=(y + 14) { (cut(short, NAME_LEN_MAX)) }
+                text.in x=(x + PADDING) y=(y + 28) { (cut(namespace, namespace_len_max)) }
+                text.in x=(x + BOX_WIDTH - PADDING) y=(y + 28) text-anchor="end" { (rate) }
+                @for (row, cause) in self.refusals.iter().enumerate() {
+                    // A policy is usually in the namespace of the workload that it protects.
+                    @let own = cause.strip_prefix(namespace).and_then(|it| it.strip_prefix('/'));
+                    text.why x=(x + PADDING) y=(y + BOX_HEIGHT + (row + 1) * REFUSAL_HEIGHT - 2) {
+                        title { (cause) }
+                        (cut(own.unwrap_or(cause), DETAIL_LEN_MAX))
+                    }
+                }
             }
-            @if !namespace.is_empty() { text.in x=(x + 12) y=(y + 32) { (namespace) } }
         }
     }
 }
 
-/// A name's column is its distance from the names without clients. In a column, names are near
-/// their clients.
-fn places<'a>(links: &Links<'a>) -> Places<'a> {
-    let names: BTreeSet<&str> = links
-        .iter()
-        .flat_map(|(from, to, _)| [*from, *to])
-        .collect();
-    let used: BTreeSet<&str> = links
-        .iter()
-        .filter(|(from, to, _)| from != to)
-        .map(|(_, to, _)| *to)
-        .collect();
-    let mut columns: BTreeMap<&str, usize> = BTreeMap::new();
-    // Each round starts at a name that no earlier round reached, which is on a cycle.
-    while columns.len() < names.len() {
-        let mut left = names.iter().filter(|name| !columns.contains_key(**name));
-        let starts: Vec<&str> = match left
-            .clone()
-            .filter(|name| !used.contains(**name))
-            .copied()
-            .collect::<Vec<_>>()
-        {
-            starts if starts.is_empty() => left.next().copied().into_iter().collect(),
-            starts => starts,
-        };
-        let mut reached = starts;
-        for column in 0.. {
-            reached.retain(|name| !columns.contains_key(name));
-            if reached.is_empty() {
-                break;
-            }
-            columns.extend(
-                reached
-                    .iter()
-                    .map(|name| (*name, column.min(COLUMNS_MAX - 1))),
-            );
-            let next = links
-                .iter()
-                .filter(|(from, ..)| reached.contains(from))
-                .map(|(_, to, _)| *to);
-            reached = next.collect::<BTreeSet<_>>().into_iter().collect();
+/// Shortens a text in the middle, because names often differ only at one end.
+fn cut(text: &str, len_max: usize) -> String {
+    let len = text.chars().count();
+    if len <= len_max {
+        return text.to_owned();
+    }
+    let kept = len_max.saturating_sub(1);
+    let start = text.chars().take(kept.div_ceil(2));
+    let end = text.chars().skip(len - kept / 2);
+    start.chain(['…']).chain(end).collect()
+}
+
+impl Grid {
+    fn new(columns: usize) -> Self {
+        let fitting = COLUMNS_FITTING * (BOX_WIDTH + GAP_MIN) - GAP_MIN;
+        let free = fitting.saturating_sub(columns * BOX_WIDTH);
+        let gap = free.checked_div(columns.saturating_sub(1));
+        Self {
+            gap: gap.unwrap_or(0).clamp(GAP_MIN, GAP_MAX),
         }
     }
-    let mut places = Places::new();
-    for column in 0..COLUMNS_MAX {
-        let mut members: Vec<&str> = columns
-            .iter()
-            .filter(|(_, own)| **own == column)
-            .map(|(name, _)| *name)
-            .collect();
-        let height = |name: &str| {
-            let rows = links
-                .iter()
-                .filter(|(_, to, _)| *to == name)
-                .filter_map(|(from, ..)| places.get(from));
-            let (sum, count) = rows.fold((0, 0), |(sum, count), (_, row)| (sum + row, count + 1));
-            // In hundredths, to order names between two rows.
-            (sum * 100usize).checked_div(count).unwrap_or_default()
-        };
-        members.sort_by_cached_key(|name| (height(name), *name));
-        places.extend(
-            members
-                .into_iter()
-                .enumerate()
-                .map(|(row, name)| (name, (column, row))),
-        );
+
+    fn left(self, column: usize) -> usize {
+        MARGIN + column * (BOX_WIDTH + self.gap)
     }
-    places
+
+    /// The upper left corner.
+    fn corner(self, place: Place) -> (usize, usize) {
+        (self.left(place.column), MARGIN + place.top)
+    }
+
+    /// The SVG path from a client to its server.
+    fn path(self, layout: &Layout, (client, server): Edge, lanes: &[Place]) -> String {
+        let side = |place: Place| (self.left(place.column), MARGIN + place.top + BOX_HEIGHT / 2);
+        let (x1, y1) = side(layout.boxes[client]);
+        let (x2, y2) = side(layout.boxes[server]);
+        // Within a column, a line leaves and arrives on the right.
+        if x1 == x2 {
+            let x = x1 + BOX_WIDTH;
+            let bend = x + LOOP_WIDTH;
+            return format!("M{x} {0}C{bend} {0} {bend} {1} {x} {1}", y1 - 8, y2 + 8);
+        }
+
+        // Where the line enters and leaves the gaps between columns.
+        let [left, right] = if x1 < x2 {
+            [(x1, y1), (x2, y2)]
+        } else {
+            // A line that closes a cycle runs below the one in the other direction.
+            [(x2, y2 + 8), (x1, y1 + 8)]
+        };
+        let mut points = vec![(left.0 + BOX_WIDTH, left.1)];
+        for (x, y) in lanes.iter().map(|lane| self.corner(*lane)) {
+            points.extend([(x, y), (x + BOX_WIDTH, y)]);
+        }
+        points.push(right);
+        if x1 > x2 {
+            points.reverse();
+        }
+
+        let mut path = String::new();
+        for &[(x1, y1), (x2, y2)] in points.as_chunks().0 {
+            let command = if path.is_empty() { 'M' } else { 'L' };
+            let bend = x1.midpoint(x2);
+            let _infallible = write!(path, "{command}{x1} {y1}C{bend} {y1} {bend} {y2} {x2} {y2}");
+        }
+        path
+    }
 }
 
 #[cfg(test)]
@@ -197,20 +240,25 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_left_of_what_they_use() {
-        let graph = graph(&[
-            ("a/web", "a/api", "forwarded"),
-            ("a/api", "a/db", "forwarded"),
-            ("a/one", "a/two", "forwarded"),
-            ("a/two", "a/one", "forwarded"),
-            ("a/self", "a/self", "forwarded"),
-        ]);
-        let places = places(&graph.shown().0);
-        let columns =
-            ["a/web", "a/api", "a/db", "a/one", "a/two", "a/self"].map(|name| places[name].0);
-        assert_eq!(columns, [0, 1, 2, 0, 1, 0]);
-        let distinct: BTreeSet<_> = places.values().collect();
-        assert_eq!(distinct.len(), places.len());
+    fn a_namespace_with_many_links_hides_no_other() {
+        let mut graph = graph(&[("quiet/web", "quiet/db", "forwarded")]);
+        for number in 0..500 {
+            let flow = flow("hog/scanner", &format!("hog/target{number}"), "refused");
+            graph.add(flow, &nodes(), Instant::now());
+        }
+
+        let (links, others) = graph.shown();
+        assert_eq!((links.len(), others), (150, 351));
+        assert!(draw(&links).into_string().contains("quiet/db"));
+        let (links, others) = graph.shown_in("quiet");
+        assert_eq!((links.len(), others), (1, 0));
+    }
+
+    #[test]
+    fn long_names_keep_both_ends() {
+        assert_eq!(cut("checkout", 8), "checkout");
+        assert_eq!(cut("checkout-canary", 8), "chec…ary");
+        assert_eq!(cut("äöü", 0), "…");
     }
 
     #[test]
@@ -227,7 +275,10 @@ mod tests {
             ),
             (1, 1)
         );
-        assert!(svg.contains("a/&lt;closed&gt;</text>"), "{svg}");
+        assert!(
+            svg.contains("a/&lt;closed&gt;</title>&lt;closed&gt;</text>"),
+            "{svg}"
+        );
         assert!(draw(&[]).into_string().contains("svg"));
     }
 }

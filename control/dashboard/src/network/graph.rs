@@ -6,12 +6,14 @@ use std::time::{Duration, Instant};
 use skep_netreport::denial::{Denials, Failure, Novelty};
 
 use super::flow::{Flow, NodeNames, OUTSIDE, Pair};
+use crate::turns::in_turns;
 
 /// How long a link stays after its last connection.
 const KEPT: Duration = Duration::from_secs(60);
 
-/// More links would be unreadable. Refused and busy links are kept.
-const LINKS_MAX: usize = 80;
+/// Links that the dashboard's map shows. Namespaces take turns, each with its refused and busy ones.
+#[doc(alias = "limit")]
+const SHOWN_LINKS_MAX: usize = 150;
 
 /// Links that the dashboard's map keeps. Further ones are counted as lost events.
 #[doc(alias = "limit")]
@@ -55,15 +57,7 @@ impl Link {
 
     /// The rate for display; `None` if the link is idle.
     pub(crate) fn rate(&self) -> Option<String> {
-        let rate = self.bytes_per_second();
-        let (unit, bits) = [("GiB", 30), ("MiB", 20), ("KiB", 10), ("B", 0)]
-            .into_iter()
-            .find(|(_, bits)| rate >> *bits > 0_u64)?;
-        Some(format!(
-            "{:.*} {unit}/s",
-            usize::from(bits > 0),
-            rate as f64 / 2_f64.powi(bits)
-        ))
+        rate(self.bytes_per_second())
     }
 
     /// The highest RTT that a node reports, in microseconds.
@@ -167,20 +161,51 @@ impl Graph {
 
     /// The most important links, and how many others there are.
     pub(crate) fn shown(&self) -> (Vec<(&str, &str, &Link)>, usize) {
+        self.most_important(|_| true)
+    }
+
+    /// The same for the links from and to a namespace.
+    pub(crate) fn shown_in(&self, wanted: &str) -> (Vec<(&str, &str, &Link)>, usize) {
+        self.most_important(|name| namespace(name) == wanted)
+    }
+
+    fn most_important(
+        &self,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> (Vec<(&str, &str, &Link)>, usize) {
         let mut links: Vec<_> = self
             .links
             .iter()
             .map(|((from, to), link)| (&**from, &**to, link))
+            .filter(|(from, to, _)| is_wanted(from) || is_wanted(to))
             .collect();
         links.sort_by_key(|(.., link)| {
             std::cmp::Reverse((link.refused > 0, link.bytes_per_second(), link.forwarded))
         });
-        let others = links.len().saturating_sub(LINKS_MAX);
-        links.truncate(LINKS_MAX);
+        let mut links = in_turns(links, |(from, ..)| namespace(from));
+        let others = links.len().saturating_sub(SHOWN_LINKS_MAX);
+        links.truncate(SHOWN_LINKS_MAX);
         // Positions on the map must not depend on the counts.
         links.sort_by_key(|(from, to, _)| (*from, *to));
         (links, others)
     }
+}
+
+/// Formats a rate for display; `None` if it is zero.
+pub(super) fn rate(bytes_per_second: u64) -> Option<String> {
+    let (unit, bits) = [("GiB", 30), ("MiB", 20), ("KiB", 10), ("B", 0)]
+        .into_iter()
+        .find(|(_, bits)| bytes_per_second >> *bits > 0_u64)?;
+    Some(format!(
+        "{:.*} {unit}/s",
+        usize::from(bits > 0),
+        bytes_per_second as f64 / 2_f64.powi(bits)
+    ))
+}
+
+/// Empty for the end that is outside the cluster.
+fn namespace(name: &str) -> &str {
+    name.split_once('/').map_or("", |(namespace, _)| namespace)
 }
 
 #[cfg(test)]

@@ -47,7 +47,8 @@ pub(crate) async fn show(visit: &Visit) -> Response<Body> {
         h1 { "Connection map" }
         p.calm {
             "Traffic, and new connections of the last minute, as the nodes' kernels see them"
-            @if let Some(namespace) = &visit.namespace { ", from and to " (namespace) } "."
+            @if let Some(namespace) = &visit.namespace { ", from and to " (namespace) } ". "
+            "Point at a workload to see only its connections."
         }
         @if may_look {
             div data-stream=(visit.link("/ui/network/live")) {
@@ -113,9 +114,11 @@ fn view(
     }: &Seen,
     namespace: &str,
 ) -> Html {
-    let (mut links, others) = graph.shown();
-    let belongs = |name: &str| namespace.is_empty() || name.split('/').next() == Some(namespace);
-    links.retain(|(from, to, _)| belongs(from) || belongs(to));
+    let (links, others) = if namespace.is_empty() {
+        graph.shown()
+    } else {
+        graph.shown_in(namespace)
+    };
     html! {
         @for (node, why) in problems { p.problem { (node) ": " (why) } }
         @if links.is_empty() { p role="status" { "No connections." } }

@@ -1,5 +1,7 @@
 //! Clicks through the dashboard in a real browser.
 
+mod shop;
+
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -67,7 +69,8 @@ fn users_find_and_fix_problems_in_the_dashboard() -> Result<()> {
     runtime.block_on(click_through(&test))
 }
 
-async fn click_through(test: &TestCluster) -> Result<()> {
+/// Starts a browser, and signs in as an administrator. Returns it with the server's URL.
+async fn sign_in(test: &TestCluster, screenshots: &str) -> Result<(Browser, String)> {
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     kubectl(&["create", "serviceaccount", "jane"])?;
     let role = [
@@ -85,7 +88,7 @@ async fn click_through(test: &TestCluster) -> Result<()> {
         "-o",
         "jsonpath={.clusters[0].cluster.server}",
     ])?;
-    let browser = Browser::start(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("dashboard")).await?;
+    let browser = Browser::start(&Path::new(env!("CARGO_TARGET_TMPDIR")).join(screenshots)).await?;
 
     browser.look(1280, false).await?;
     browser.page.goto(&format!("{server}/ui/")).await?;
@@ -93,8 +96,16 @@ async fn click_through(test: &TestCluster) -> Result<()> {
     look(&browser, "sign-in").await?;
     browser.write("#token", token.trim()).await?;
     browser.click("button.main").await?;
+    browser.text(".tiles").await?;
+    Ok((browser, server))
+}
+
+async fn click_through(test: &TestCluster) -> Result<()> {
+    let (browser, server) = sign_in(test, "dashboard").await?;
     // The page updates itself until the pod fails.
-    browser.wait_for(".troubles", "crash").await?;
+    browser
+        .wait_for("[aria-labelledby=attention]", "crash")
+        .await?;
     look(&browser, "overview").await?;
 
     // By keyboard: a slash moves to the filter.
