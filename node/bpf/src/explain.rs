@@ -4,6 +4,7 @@
 //! ([`trial`]). The kernel has no test run for socket programs, so the decision that they call runs
 //! in user space, on the kernel's tables. Between programs, the kernel's routes decide.
 
+mod arrival;
 mod frame;
 mod packet;
 mod policy;
@@ -26,13 +27,15 @@ use skep_logic::Client;
 use skep_tables::{MapEntry, Show};
 
 use crate::error::Error;
+use crate::explain::arrival::{Port, arrive};
 use crate::explain::socket::Connected;
 use crate::explain::trial::Trial;
 pub use crate::explain::trial::TrialCache;
 use crate::inspect::Inspector;
 use crate::kernel::interface::mac_addresses;
+use crate::kernel::listener::Listener;
 use crate::kernel::mapped::MappedRows;
-use crate::kernel::stack::{in_netns, is_listening, route};
+use crate::kernel::stack::{in_netns, route};
 
 /// A connection to explain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,6 +108,8 @@ pub struct Outcome {
     pub receiver: String,
     /// The next node on the packet's path.
     pub next: Option<String>,
+    /// For `not_listening`, some of the receiver's listeners. Of a node, only those with the port.
+    pub listeners: Vec<Listener>,
 }
 
 /// The verdict on a connection.
@@ -397,15 +402,18 @@ impl<'a> Explainer<'a> {
     ) -> Outcome {
         let name = self.pod_name(pod);
         // Without the namespace path, the pod's listeners are unknown.
-        let listens = self.around.netns.get(&pod).and_then(|netns| {
+        let found = self.around.netns.get(&pod).and_then(|netns| {
             let at = if target.ip().is_loopback() {
                 target.ip()
             } else {
                 pod
             };
-            in_netns(netns, || is_listening(at, target.port(), proto))
+            in_netns(netns, || {
+                Port::observe(SocketAddr::new(at, target.port()), proto)
+            })
         });
-        arrive(&name, source, target, proto, listens, steps)
+        let found = found.unwrap_or(Port::Unknown);
+        arrive(&name, source, target, proto, found, steps)
     }
 
     fn arrive_at_node(
@@ -415,8 +423,9 @@ impl<'a> Explainer<'a> {
         proto: u8,
         steps: &mut Vec<Step>,
     ) -> Outcome {
-        let listens = is_listening(target.ip(), target.port(), proto);
-        arrive("node", source, target, proto, Some(listens), steps)
+        // The node's other ports say nothing about the application, and tenants must not see them.
+        let found = Port::observe(target, proto).only(target.port());
+        arrive("node", source, target, proto, found, steps)
     }
 
     /// Whether an address is on this node.
@@ -519,6 +528,7 @@ fn forwarded(source: SocketAddr, destination: SocketAddr, receiver: &str) -> Out
         destination,
         receiver: receiver.to_owned(),
         next: None,
+        listeners: Vec::new(),
     }
 }
 
@@ -529,43 +539,4 @@ fn stopped(source: SocketAddr, destination: SocketAddr, reason: &str) -> Outcome
         reason: reason.to_owned(),
         ..forwarded(source, destination, "")
     }
-}
-
-/// The packet reaches the network stack of its destination.
-fn arrive(
-    receiver: &str,
-    source: SocketAddr,
-    target: SocketAddr,
-    proto: u8,
-    listens: Option<bool>,
-    steps: &mut Vec<Step>,
-) -> Outcome {
-    if proto != PROTO_TCP && proto != PROTO_UDP {
-        steps.push(step(receiver, "answers the echo request", Vec::new()));
-        return forwarded(source, target, receiver);
-    }
-    let port = format!(
-        "port {}/{}",
-        target.port(),
-        if proto == PROTO_TCP { "TCP" } else { "UDP" }
-    );
-    let (decision, refuses) = match listens {
-        Some(true) => (format!("a process listens on {port}"), false),
-        Some(false) => (
-            format!("no process listens on {port}, so the connection is refused"),
-            true,
-        ),
-        None => (
-            format!("receives the packet; unknown whether a process listens on {port}"),
-            false,
-        ),
-    };
-    steps.push(step(receiver, &decision, Vec::new()));
-    if refuses {
-        return Outcome {
-            verdict: Verdict::Refused,
-            ..stopped(source, target, "not_listening")
-        };
-    }
-    forwarded(source, target, receiver)
 }

@@ -12,6 +12,7 @@ pub(crate) mod grace;
 pub(crate) mod interface;
 mod ipsec;
 pub(crate) mod ipvs;
+pub(crate) mod listener;
 pub(crate) mod mapped;
 pub(crate) mod netfilter;
 pub(crate) mod netlink;

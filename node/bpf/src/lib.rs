@@ -71,6 +71,7 @@ pub use inspect::waiting::{Sender, WaitingPacket, WaitingPackets};
 pub use inspect::{CounterRow, EndpointRow, Inspector, MapRow};
 pub use kernel::clock::now_ns;
 pub use kernel::drop_reasons::reason_name;
+pub use kernel::listener::Listener;
 pub use kernel::netfilter::{disable_kube_proxy_rules, has_kube_proxy_rules};
 pub use kernel::pin::pin_dir;
 pub use kernel::probe::probe_kernel;

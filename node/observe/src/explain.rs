@@ -79,11 +79,12 @@ fn message(
     asked: SocketAddr,
     proto: u8,
 ) -> v1::Explanation {
-    let protocol = match proto {
+    let protocol_name = |proto| match proto {
         PROTO_TCP => "TCP",
         PROTO_UDP => "UDP",
         _ => "ICMP",
     };
+    let protocol = protocol_name(proto);
 
     let end = |end: SocketAddr| {
         if end.port() == 0 {
@@ -111,6 +112,11 @@ fn message(
         entries: entries.into_iter().map(entry).collect(),
     };
 
+    let listener = |one: &skep_bpf::Listener| v1::Listener {
+        address: one.address.to_string(),
+        protocol: protocol_name(one.proto).to_owned(),
+    };
+
     let outcome = |one: Outcome| v1::Outcome {
         verdict: one.verdict.name().to_owned(),
         reason: one.reason,
@@ -125,6 +131,7 @@ fn message(
         destination: end(one.destination),
         receiver: one.receiver,
         next: one.next.unwrap_or_default(),
+        listeners: one.listeners.iter().map(listener).collect(),
     };
 
     let source = source.map_or_else(

@@ -3,12 +3,11 @@
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 
-use netlink_packet_sock_diag::inet::StateFlags;
 use skep_abi::{Be16, LOCAL_SERVERS, PROTO_TCP, PROTO_UDP, SVC, SvcKey};
 
 use crate::datapath::Datapath;
 use crate::error::{Context as _, Error};
-use crate::kernel::sock_diag::Query;
+use crate::kernel::listener::visit_listeners;
 
 impl Datapath {
     /// Leaves a port of a cluster IP untranslated while the node has that address, and a server is
@@ -31,13 +30,9 @@ impl Datapath {
         let mut servers = Vec::new();
         // Most nodes have no such address, and need not list their sockets.
         if !cluster_ips.is_empty() {
-            // An unconnected UDP socket is in the state `CLOSE`.
-            for (proto, state) in [
-                (PROTO_TCP, StateFlags::LISTEN),
-                (PROTO_UDP, StateFlags::CLOSE),
-            ] {
-                let listed = Query::new(proto, state).visit(|socket| {
-                    let bound = socket.local();
+            for proto in [PROTO_TCP, PROTO_UDP] {
+                let listed = visit_listeners(proto, |listener| {
+                    let bound = listener.address;
                     servers.extend(cluster_ips.contains(&bound.ip()).then(|| key(bound, proto)));
                 });
                 listed.context(|| "list the node's sockets".to_owned())?;

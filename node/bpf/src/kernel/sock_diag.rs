@@ -100,6 +100,14 @@ impl Socket {
         SocketAddr::new(id.destination_address.to_canonical(), id.destination_port)
     }
 
+    /// Whether a listening or unconnected socket has `IPV6_V6ONLY`.
+    pub(crate) fn is_v6_only(&self) -> bool {
+        self.0
+            .nlas
+            .iter()
+            .any(|nla| matches!(nla, Nla::SkV6Only(true)))
+    }
+
     pub(crate) fn cookie(&self) -> u64 {
         // Two words, the low one first. Skep runs only on little-endian CPUs.
         u64::from_le_bytes(self.0.header.socket_id.cookie)

@@ -1,6 +1,6 @@
-//! The host network stack: routes, neighbors and listening sockets.
+//! The host network stack: routes and neighbors.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -11,7 +11,7 @@ use rtnetlink::packet_route::neighbour::{
 };
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
-use skep_abi::{Ip, Ip4, Mac, PROTO_TCP, PROTO_UDP};
+use skep_abi::{Mac, PROTO_TCP, PROTO_UDP};
 
 use super::netlink::RouteNetlink;
 use crate::error::{Context as _, Error};
@@ -189,69 +189,4 @@ pub(crate) fn in_netns<T: Send>(netns: &Path, f: impl FnOnce() -> T + Send) -> O
     std::thread::scope(|scope| scope.spawn(run).join())
         .ok()
         .flatten()
-}
-
-/// Whether a socket in the calling thread's network namespace accepts packets to an address and
-/// port.
-pub(crate) fn is_listening(address: IpAddr, port: u16, proto: u8) -> bool {
-    const LISTENING: &str = "0A";
-    const UNCONNECTED: &str = "07";
-    let (name, state) = if proto == PROTO_TCP {
-        ("tcp", LISTENING)
-    } else {
-        ("udp", UNCONNECTED)
-    };
-
-    // IPv6 sockets also serve IPv4, by default.
-    let tables = if address.is_ipv4() {
-        vec![name.to_owned(), format!("{name}6")]
-    } else {
-        vec![format!("{name}6")]
-    };
-    tables.iter().any(|table| {
-        let text = fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default();
-        text.lines()
-            .filter_map(|line| bound(line, state))
-            .any(|(local, at)| {
-                at == port
-                    && (local.to_canonical() == address || local.to_canonical().is_unspecified())
-            })
-    })
-}
-
-/// Address and port of a socket in this state, from a line of `/proc/net/tcp` and the like.
-fn bound(line: &str, wanted: &str) -> Option<(IpAddr, u16)> {
-    let mut fields = line.split_ascii_whitespace().skip(1);
-    let (address, port) = fields.next()?.split_once(':')?;
-    let state = fields.nth(1)?;
-    // The kernel prints an address as words of 32 bits in host order.
-    let words: Vec<u32> = (0..address.len() / 8)
-        .map(|word| u32::from_str_radix(address.get(word * 8..word * 8 + 8)?, 16).ok())
-        .collect::<Option<_>>()?;
-    let address = match *words {
-        [word] => Ip::from_v4(Ip4::from_ne(word)).into(),
-        [a, b, c, d] => IpAddr::V6(Ip::from_words([a, b, c, d]).0.into()),
-        _ => return None,
-    };
-    (state == wanted).then_some((address, u16::from_str_radix(port, 16).ok()?))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::net::{Ipv4Addr, Ipv6Addr};
-
-    use super::*;
-
-    #[test]
-    fn sockets_are_read_as_the_kernel_lists_them() {
-        let line = "   0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 1";
-        assert_eq!(bound(line, "0A"), Some((Ipv4Addr::LOCALHOST.into(), 8080)));
-        assert_eq!(bound(line, "07"), None);
-        let six = "  1: 00000000000000000000000001000000:0035 00000000000000000000000000000000:0000 07 0:0";
-        assert_eq!(bound(six, "07"), Some((Ipv6Addr::LOCALHOST.into(), 53)));
-        assert_eq!(
-            bound("  sl  local_address rem_address   st tx_queue", "0A"),
-            None
-        );
-    }
 }

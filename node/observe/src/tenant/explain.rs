@@ -271,6 +271,7 @@ mod tests {
                 "receiver": "secret/db",
                 "policies": ["secret/deny"],
                 "next": "secret",
+                "listeners": [{"address": "secret", "protocol": "TCP"}],
             });
             let full = json!({
                 "steps": [{"at": "secret/db", "decision": reason}],
