@@ -1,7 +1,7 @@
 //! Lookups by name and label, and their budgets.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -43,6 +43,8 @@ pub(crate) struct Index<'a> {
     pub(crate) namespaces: BTreeMap<&'a str, &'a Meta>,
     /// Under each of their labels. Templates come last.
     pods: HashMap<LabelKey<'a>, Vec<&'a Pod>>,
+    /// The namespaces that have pods or templates.
+    pod_namespaces: BTreeSet<&'a str>,
     /// By namespace and name.
     templates: HashMap<&'a str, HashMap<&'a str, Vec<&'a Pod>>>,
     /// The enforced ones, under the rarest label of their subject.
@@ -83,6 +85,7 @@ impl<'a> Index<'a> {
                 .collect(),
             slices: HashMap::new(),
             pods: HashMap::new(),
+            pod_namespaces: BTreeSet::new(),
             templates: HashMap::new(),
             policies: HashMap::new(),
             account: Account::default(),
@@ -105,6 +108,7 @@ impl<'a> Index<'a> {
             .chain(&cluster.templates)
             .chain([&cluster.dns])
         {
+            index.pod_namespaces.insert(&pod.metadata.namespace);
             for key in keys(&pod.metadata.namespace, Some(&pod.metadata.labels)) {
                 index.pods.entry(key).or_default().push(pod);
             }
@@ -241,6 +245,18 @@ impl<'a> Index<'a> {
             .copied()
             .take_while(move |pod| self.charge(pod.cost()));
         Box::new(pods.filter(move |pod| self.matches(selector, &pod.metadata)))
+    }
+
+    /// A pod or template of any namespace that matches. The search only improves a message.
+    pub(crate) fn find_anywhere<'s>(&'s self, selector: &'s LabelSelector) -> Option<&'s Pod> {
+        let cost = cost(selector);
+        let namespaces = self.pod_namespaces.iter();
+        namespaces
+            .take_while(|_| self.charge_hint(cost))
+            .flat_map(|namespace| self.pods_with(self.rarest(namespace, selector)))
+            .copied()
+            .take_while(|_| self.charge_hint(cost))
+            .find(|pod| selector::matches(selector, Some(&pod.metadata.labels)))
     }
 
     /// The enforced policies whose subject includes a pod.

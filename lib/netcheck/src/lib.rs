@@ -2,6 +2,7 @@
 //!
 //! [`Cluster`] takes the pages of the API server's lists, and [`Cluster::check`] returns
 //! [`Finding`]s, the worst first. [`review_ingresses`] needs only Ingresses and their Services.
+//! [`why_denied`] finds the rule that comes nearest to allowing one connection.
 //!
 //! Invariants:
 //! * a state that a healthy cluster can be in is at most a [`Severity::Note`];
@@ -25,4 +26,6 @@ mod tests;
 pub use cluster::{Cluster, Kind};
 pub use finding::{Finding, Severity};
 pub use ingress::{IngressField, review_ingresses};
+pub use nearest::is_typo;
+pub use policy::{Denied, Remote, why_denied};
 pub use service::state::{Backends, EndpointCounts, ServiceState};

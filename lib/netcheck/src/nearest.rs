@@ -20,6 +20,16 @@ pub(crate) struct Miss {
     pub(crate) is_typo: bool,
 }
 
+/// Why a selector does not match one object.
+pub(crate) struct Mismatch {
+    /// The requirements that the object fails.
+    pub(crate) wanted: String,
+    /// The object's labels in their place.
+    pub(crate) found: String,
+    /// Whether one label differs, and only by a character or two.
+    pub(crate) is_typo: bool,
+}
+
 struct Requirement<'a> {
     key: &'a str,
     operator: &'a str,
@@ -41,22 +51,7 @@ pub(crate) fn explain<'a, N: Display>(
     selector: &LabelSelector,
     candidates: impl Iterator<Item = (N, &'a Labels)>,
 ) -> Miss {
-    let pairs = selector.match_labels.iter().flatten();
-    let pairs = pairs.map(|(key, value)| Requirement {
-        key,
-        operator: "In",
-        values: std::slice::from_ref(value),
-    });
-    let expressions = selector
-        .match_expressions
-        .iter()
-        .flatten()
-        .map(|it| Requirement {
-            key: &it.key,
-            operator: &it.operator,
-            values: it.values.as_deref().unwrap_or_default(),
-        });
-    let wanted = Vec::from_iter(pairs.chain(expressions));
+    let wanted = requirements(selector);
     let cost = cost(selector);
     let nearest = candidates
         .take_while(|(_, labels)| index.charge_hint(cost * labels.len().max(1)))
@@ -100,6 +95,39 @@ pub(crate) fn explain<'a, N: Display>(
         }
     }
     miss
+}
+
+/// `None` if the labels match.
+pub(crate) fn compare(selector: &LabelSelector, labels: &Labels) -> Option<Mismatch> {
+    let wanted = requirements(selector);
+    let all = Vec::from_iter(wanted.iter().filter_map(|it| it.difference(labels)));
+    let farthest = all.iter().map(|it| it.distance).max()?;
+    Some(Mismatch {
+        wanted: some_of(all.iter().map(|it| it.wanted.text())),
+        found: some_of(all.iter().map(Difference::text)),
+        is_typo: all.len() == 1 && farthest <= TYPO_DISTANCE,
+    })
+}
+
+/// Whether two names differ only by a character or two.
+pub fn is_typo(a: &str, b: &str) -> bool {
+    a != b && distance(a, b) <= TYPO_DISTANCE
+}
+
+fn requirements(selector: &LabelSelector) -> Vec<Requirement<'_>> {
+    let pairs = selector.match_labels.iter().flatten();
+    let pairs = pairs.map(|(key, value)| Requirement {
+        key,
+        operator: "In",
+        values: std::slice::from_ref(value),
+    });
+    let expressions = selector.match_expressions.iter().flatten();
+    let expressions = expressions.map(|it| Requirement {
+        key: &it.key,
+        operator: &it.operator,
+        values: it.values.as_deref().unwrap_or_default(),
+    });
+    pairs.chain(expressions).collect()
 }
 
 impl Requirement<'_> {

@@ -1,5 +1,6 @@
 //! The checks of NetworkPolicies, ClusterNetworkPolicies and NodeNetworkPolicies.
 
+mod denial;
 mod effect;
 mod model;
 
@@ -11,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use skep_kubernetes::selector;
 use skep_netmodel::{Direction, Tier};
 
+pub use self::denial::{Denied, Remote, why_denied};
 pub(crate) use self::effect::{blocks_port, blocks_service};
 pub(crate) use self::model::Policy;
 use self::model::{Peer, Port, Rule};
@@ -112,7 +114,7 @@ fn peers(index: &Index<'_>, policy: &Policy, rule: &Rule) -> Vec<Problem> {
     let misses = Vec::from_iter(
         rule.peers
             .iter()
-            .filter_map(|peer| miss(index, policy, peer)),
+            .filter_map(|peer| peer_miss(index, policy, peer)),
     );
     let problem = |miss: &Miss| {
         let severity = Warning.unless(!miss.is_typo && misses.len() < rule.peers.len());
@@ -123,6 +125,28 @@ fn peers(index: &Index<'_>, policy: &Policy, rule: &Rule) -> Vec<Problem> {
         )
     };
     misses.iter().map(problem).collect()
+}
+
+/// Like [`miss`], for a rule's peer, whose pods may be in another namespace.
+fn peer_miss(index: &Index<'_>, policy: &Policy, peer: &Peer) -> Option<Miss> {
+    let mut miss = miss(index, policy, peer)?;
+    let (Peer::Pods(None, labels), false) = (peer, miss.is_typo) else {
+        return Some(miss);
+    };
+
+    miss.cause = format!("in namespace {}, {}", policy.metadata.namespace, miss.cause);
+    if let Some(pod) = index.find_anywhere(labels) {
+        let other = &pod.metadata.namespace;
+        miss.cause = format!(
+            "{}; {pod} in namespace {other} matches, but the peer has no namespaceSelector",
+            miss.cause
+        );
+        miss.remedy = denial::add_namespace_selector(other);
+    } else if index.cluster.scope.is_some() {
+        "correct the selector, label the pods, or add a namespaceSelector if they are elsewhere"
+            .clone_into(&mut miss.remedy);
+    }
+    Some(miss)
 }
 
 fn named_port(index: &Index<'_>, policy: &Policy, rule: &Rule, port: &Port) -> Option<Problem> {

@@ -198,7 +198,20 @@ fn no_pods(
         .pods_in(namespace)
         .iter()
         .map(|pod| (pod, &pod.metadata.labels));
-    let miss = nearest::explain(index, "pod", selector, candidates);
+    let mut miss = nearest::explain(index, "pod", selector, candidates);
+    if !miss.is_typo
+        && let Some(pod) = index.find_anywhere(selector)
+    {
+        let other = &pod.metadata.namespace;
+        miss.cause = format!(
+            "in namespace {namespace}, {}; {pod} in namespace {other} matches, but a Service selects only in its own",
+            miss.cause
+        );
+        miss.remedy = format!(
+            "create the Service in namespace {other}, or {}",
+            miss.remedy
+        );
+    }
     let severity = if index.cluster.knows(Kind::Deployment, namespace) {
         Error
     } else {

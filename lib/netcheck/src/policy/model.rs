@@ -1,5 +1,6 @@
 //! One form for the three kinds of policies.
 
+use std::fmt;
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
@@ -38,6 +39,8 @@ pub(super) struct Rule {
     pub(super) action: Action,
     /// Empty means all.
     pub(super) peers: Vec<Peer>,
+    /// The `except` lists of all its `ipBlock`s.
+    pub(super) excepted: Vec<IpNet>,
     /// Empty means all.
     pub(super) ports: Vec<Port>,
     /// The steps of matching it once.
@@ -83,6 +86,10 @@ impl Policy {
                     Some("Pass") => Action::Pass,
                     Some(_) => Action::Deny,
                 };
+                let excepted = items(&rule[peers])
+                    .flat_map(|peer| items(&peer["ipBlock"]["except"]))
+                    .filter_map(|text| text.as_str()?.parse().ok())
+                    .collect();
                 let peers: Vec<Peer> = items(&rule[peers])
                     .map(Peer::decode)
                     .collect::<Result<_>>()?;
@@ -102,6 +109,7 @@ impl Policy {
                     number,
                     action,
                     peers,
+                    excepted,
                     ports,
                     cost,
                 });
@@ -283,6 +291,19 @@ impl Port {
                 a == b && own.contains(other.start()) && own.contains(other.end())
             }
             _ => self == other,
+        }
+    }
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Named(_, name) => write!(f, "the port named {name}"),
+            Self::Range(protocol, range) => match (range.start(), range.end()) {
+                (0, _) => write!(f, "{protocol}"),
+                (first, last) if first == last => write!(f, "{first}/{protocol}"),
+                (first, last) => write!(f, "{first}-{last}/{protocol}"),
+            },
         }
     }
 }

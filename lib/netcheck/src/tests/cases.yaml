@@ -255,6 +255,13 @@ mistakes:
   peer:
     NetworkPolicy: {spec: {ingress: [{from: [{namespaceSelector: {matchLabels: {name: shop}}}]}]}}
     expect: {Warning NetworkPolicy PeerMatchesNothing: has kubernetes.io/metadata.name=shop}
+  peer-elsewhere:
+    NetworkPolicy: {spec: {ingress: [{from: [{podSelector: {matchLabels: {k8s-app: kube-dns}}}]}]}}
+    expect: {Warning NetworkPolicy PeerMatchesNothing: add a namespaceSelector for kubernetes.io/metadata.name=kube-system}
+  pods-elsewhere:
+    Pod: {metadata: {namespace: other}}
+    EndpointSlice: null
+    expect: {Error Service SelectorMatchesNothing: create the Service in namespace other}
   types: {NetworkPolicy: {spec: {egress: [{}]}}, expect: {Error NetworkPolicy RulesIgnored: add Egress}}
   range-policy:
     Service: *media
