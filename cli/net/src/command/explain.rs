@@ -1,6 +1,7 @@
 //! `skep net explain`: traces a connection from the client's DNS lookup to the backend, across
 //! nodes and through the ingress proxy (ADR 342).
 
+mod cause;
 mod client;
 mod destination;
 mod dns;
@@ -32,7 +33,7 @@ Examples:
   skep net explain 203.0.113.9 http://shop.example.com/ --resolve 192.0.2.10
   skep net explain --live deploy/cart db:5432
 
-Exit codes: 0 forwarded, redirected or waiting, 1 refused or dropped, 3 a node on the path did not answer.";
+Exit codes: 0 forwarded, redirected or waiting, 1 refused or dropped, if only by one backend, 3 a node on the path did not answer.";
 
 /// The connection to trace.
 #[derive(Clone, Debug, clap::Args)]

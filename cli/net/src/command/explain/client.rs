@@ -213,6 +213,12 @@ pub(super) async fn optional<T>(request: impl Future<Output = Result<T>>) -> Opt
     tokio::time::timeout(API_TIMEOUT, request).await.ok()?.ok()
 }
 
+pub(super) fn is_in_host_network(pod: &Pod) -> bool {
+    pod.spec
+        .as_ref()
+        .is_some_and(|spec| spec.host_network == Some(true))
+}
+
 pub(super) fn addresses(pod: &Pod) -> Vec<IpAddr> {
     pod.status
         .iter()

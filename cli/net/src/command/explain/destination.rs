@@ -8,10 +8,11 @@ use kube::Api;
 use skep_inspect::{port_name, v1};
 use url::{Position, Url};
 
+use super::cause::causes;
 use super::client::{Client, addresses, optional};
 use super::dns::{Answer, Lookup, Records};
 use super::leg::{Leg, refused, step};
-use super::path::{EXPLAINED_ADDRESSES_MAX, causes};
+use super::path::EXPLAINED_ADDRESSES_MAX;
 use super::route;
 use crate::query::context::Context;
 use crate::query::object::{Kind, Object};
@@ -354,7 +355,14 @@ impl Finder<'_> {
         Ok(())
     }
 
+    /// Nodes prefer a Service to a pod of the same name, which would hide that DNS has failed.
     async fn may_be_pod(&self, name: &str) -> bool {
+        let service = self.cx.qualify(name);
+        let records = optional(Records::of_service(self.cx, &service, None)).await;
+        if !matches!(records, None | Some(Records::Missing)) {
+            return false;
+        }
+
         let get = async {
             Ok(
                 Api::<Pod>::namespaced(self.cx.client()?, &self.cx.default_namespace())

@@ -1,5 +1,7 @@
 //! Resolves a name as the client would.
 
+mod failure;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::Result;
@@ -10,9 +12,10 @@ use skep_inspect::{Resolution, v1};
 use skep_netmodel::slice::{Endpoint, Port, SERVICE_NAME, Slice};
 use skep_resolvconf::{NodeDns, ResolvConf};
 
+use super::cause::{causes, why_dns_is_denied};
 use super::client::{Client, addresses, optional};
 use super::leg::{refused, sentence, step};
-use super::path::{EXPLAINED_ADDRESSES_MAX, causes, follow};
+use super::path::{EXPLAINED_ADDRESSES_MAX, follow};
 use crate::query::context::Context;
 
 const DNS_PORT: u16 = 53;
@@ -69,7 +72,7 @@ impl Lookup<'_> {
         let conf = self.settings(&node);
         let mut answer = Answer::Failed(Box::new(refused("no_dns_server", name)), Vec::new());
         for server in conf.addresses() {
-            answer = match self.check_path(server).await {
+            answer = match self.check_path(server, &node).await {
                 Some(blocked) => blocked,
                 None => {
                     self.search(name, conf.candidates(name), server, &node)
@@ -86,6 +89,10 @@ impl Lookup<'_> {
                 "the node cannot resolve the name, but the client may have other DNS servers"
                     .to_owned(),
             ),
+            Answer::Failed(outcome, causes) if causes.is_empty() => {
+                let causes = failure::diagnose(self.cx, self.client, name, &conf, &node).await;
+                Answer::Failed(outcome, causes)
+            }
             answer => answer,
         }
     }
@@ -135,9 +142,10 @@ impl Lookup<'_> {
     }
 
     /// The failure, if a pod's queries do not get to a server.
-    async fn check_path(&mut self, server: IpAddr) -> Option<Answer> {
+    async fn check_path(&mut self, server: IpAddr, node: &NodeDns) -> Option<Answer> {
         let source = Some(self.client.name.clone()).filter(|name| name.contains('/'))?;
-        let destination = format!("{}/UDP", SocketAddr::new(server, DNS_PORT));
+        let address = SocketAddr::new(server, DNS_PORT);
+        let destination = format!("{address}/UDP");
         let question = v1::ExplainRequest {
             source,
             destination,
@@ -155,9 +163,12 @@ impl Lookup<'_> {
 
         self.steps
             .push(step("DNS", format!("the query is {}", sentence(&outcome))));
-        let remedy = "a policy blocks DNS: allow egress to UDP and TCP port 53 of the DNS server \
-                      (the cluster's has the label k8s-app=kube-dns in kube-system)";
-        let causes = Vec::from_iter((outcome.reason == "egress_policy").then(|| remedy.to_owned()));
+        let mut causes = Vec::new();
+        if outcome.reason == "egress_policy" {
+            let client = self.client.pod.as_ref();
+            let is_cluster_dns = node.cluster_dns.contains(&server);
+            causes = why_dns_is_denied(self.cx, client, address, is_cluster_dns, &outcome).await;
+        }
         Some(Answer::Failed(Box::new(outcome), causes))
     }
 
@@ -228,22 +239,7 @@ impl Lookup<'_> {
             }
         }
 
-        let mut why = Vec::new();
-        for (service, _) in candidates
-            .iter()
-            .filter_map(|name| service_of(name, &node.cluster_domain))
-        {
-            match optional(Records::of_service(self.cx, &service, None)).await {
-                None | Some(Records::Missing) => {}
-                _ if !node.cluster_dns.contains(&server) => why.push(format!(
-                    "{server} is not the cluster's DNS server: use dnsPolicy ClusterFirst, or \
-                     ClusterFirstWithHostNet"
-                )),
-                Some(Records::Headless { .. }) => why.extend(causes(self.cx, &service).await),
-                Some(_) => {}
-            }
-        }
-        Answer::Failed(Box::new(refused(reason, name)), why)
+        Answer::Failed(Box::new(refused(reason, name)), Vec::new())
     }
 
     /// For users who may not send queries: finds the name among the Services that they can read.
@@ -304,23 +300,19 @@ impl Records {
             return Ok(Self::Missing);
         };
 
-        if spec.cluster_ip.as_deref() != Some("None") {
-            return Ok(
-                match spec
-                    .external_name
-                    .filter(|_| spec.type_.as_deref() == Some("ExternalName"))
-                {
-                    _ if hostname.is_some() => Self::Missing,
-                    Some(target) => Self::Alias(target.trim_end_matches('.').to_owned()),
-                    None => Self::ClusterIps(
-                        spec.cluster_ips
-                            .iter()
-                            .flatten()
-                            .filter_map(|it| it.parse().ok())
-                            .collect(),
-                    ),
-                },
-            );
+        let is_alias = spec.type_.as_deref() == Some("ExternalName");
+        if let Some(target) = spec.external_name.filter(|_| is_alias) {
+            return Ok(match hostname {
+                Some(_) => Self::Missing,
+                None => Self::Alias(target.trim_end_matches('.').to_owned()),
+            });
+        }
+        // Endpoints have names whether or not their Service is headless.
+        if hostname.is_none() && spec.cluster_ip.as_deref() != Some("None") {
+            let addresses = spec.cluster_ips.iter().flatten();
+            return Ok(Self::ClusterIps(
+                addresses.filter_map(|it| it.parse().ok()).collect(),
+            ));
         }
 
         let own = ListParams::default().labels(&format!("{SERVICE_NAME}={name}"));

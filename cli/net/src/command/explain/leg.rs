@@ -49,12 +49,16 @@ pub(super) fn refused(reason: &str, destination: &str) -> v1::Outcome {
     }
 }
 
+/// Whether the client gets an error or no answer.
+pub(super) fn has_failed(outcome: &v1::Outcome) -> bool {
+    !matches!(outcome.verdict.as_str(), "forwarded" | "answered" | "waits")
+}
+
 pub(super) fn exit_code(legs: &[Leg]) -> ExitCode {
-    let passes = |leg: &Leg| {
-        leg.answer
-            .outcome
-            .iter()
-            .any(|it| matches!(it.verdict.as_str(), "forwarded" | "answered" | "waits"))
+    // The client may get any backend, and which one is traced first is left to chance.
+    let passes = |Leg { answer, causes }: &Leg| {
+        let mut outcomes = answer.outcome.iter().chain(&answer.others);
+        answer.outcome.is_some() && causes.is_empty() && !outcomes.any(has_failed)
     };
     match legs
         .last()
@@ -195,8 +199,13 @@ mod tests {
             }],
             node: "a".to_owned(),
         };
+        let without_others = v1::Explanation {
+            others: Vec::new(),
+            ..answer.clone()
+        };
+        assert_eq!(exit_code(&[without_others.into()]), ExitCode::from(3));
         let legs = [Leg::from(answer)];
-        assert_eq!(exit_code(&legs), ExitCode::from(3));
+        assert_eq!(exit_code(&legs), ExitCode::FAILURE);
         assert_eq!(
             text(&legs),
             "\

@@ -14,7 +14,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::client::Client;
 use super::destination::Destination;
 use super::leg::{exit_code, text};
-use super::path::{SERVICE_REASONS, causes};
 use super::simulate::simulate;
 use crate::output::printer::warn;
 use crate::output::text::printable;
@@ -122,7 +121,7 @@ pub(super) async fn follow(cx: &Context, client: &Client, to: &Destination) -> R
                 return Ok(ExitCode::SUCCESS);
             }
             match event.verdict.as_deref() {
-                Some("refused" | "dropped") => return Ok(diagnose(cx, &event).await),
+                Some("refused" | "dropped") => return Ok(diagnose(cx, client, to).await),
                 Some("forwarded") if event.latency_us.is_some() => {
                     return route(cx, client, to, &event).await;
                 }
@@ -136,12 +135,11 @@ pub(super) async fn follow(cx: &Context, client: &Client, to: &Destination) -> R
     }
 }
 
-async fn diagnose(cx: &Context, failed: &v1::FlowEvent) -> ExitCode {
-    let may_be_service_mistake =
-        failed.verdict.as_deref() == Some("refused") || SERVICE_REASONS.contains(&failed.reason());
-    if let Some(service) = failed.service.as_deref().filter(|_| may_be_service_mistake) {
-        for cause in causes(cx, service).await {
-            eprintln!("cause: {cause}");
+/// Prints the causes that a simulation finds for a real connection's failure.
+async fn diagnose(cx: &Context, client: &Client, to: &Destination) -> ExitCode {
+    if let Ok((legs, _)) = simulate(cx, client, to, false).await {
+        for cause in legs.iter().flat_map(|leg| &leg.causes) {
+            eprintln!("cause: {}", printable(cause));
         }
     }
     ExitCode::FAILURE

@@ -1,4 +1,4 @@
-//! Follows a connection from node to node, and asks the API server why it fails.
+//! Follows a connection from node to node.
 
 use std::time::Duration;
 
@@ -7,7 +7,6 @@ use futures::{StreamExt as _, stream};
 use skep_inspect::v1;
 
 use super::leg::Leg;
-use crate::command::check::why_no_backend;
 use crate::output::printer::warn;
 use crate::query::context::Context;
 use crate::table::path::fault;
@@ -23,8 +22,6 @@ const NODES_MAX: usize = 4;
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The other backends that are followed at a time.
 const CONCURRENCY: usize = 8;
-/// The reasons that a mistake in a Service or its pods may have caused.
-pub(super) const SERVICE_REASONS: [&str; 3] = ["no_backend", "no_local_backend", "not_listening"];
 
 /// Follows a connection to the first target. Of the other targets and backends, only the final
 /// outcome is kept.
@@ -170,30 +167,4 @@ async fn ask(node: &Source, question: &v1::ExplainRequest) -> Result<v1::Explana
         ],
     )
     .await
-}
-
-/// Diagnoses a Service if that may explain one of the outcomes.
-pub(super) async fn add_causes(cx: &Context, legs: &mut [Leg], service: &str) {
-    let mut outcomes = legs
-        .iter()
-        .flat_map(|leg| leg.answer.outcome.iter().chain(&leg.answer.others));
-    if outcomes.any(|outcome| SERVICE_REASONS.contains(&outcome.reason.as_str()))
-        && let Some(last) = legs.last_mut()
-    {
-        last.causes.extend(causes(cx, service).await);
-    }
-}
-
-/// The mistakes in the Service with whose `namespace/name` a text begins.
-pub(super) async fn causes(cx: &Context, text: &str) -> Vec<String> {
-    let service = text
-        .split([':', ',', ' '])
-        .next()
-        .and_then(|name| name.split_once('/'));
-    let (Ok(api), Some((namespace, name))) = (cx.client(), service) else {
-        return Vec::new();
-    };
-    tokio::time::timeout(NODE_TIMEOUT, why_no_backend(&api, namespace, name))
-        .await
-        .unwrap_or_default()
 }

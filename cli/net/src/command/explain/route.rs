@@ -7,14 +7,17 @@ use serde_json::Value;
 use skep_httproute::{PROXY_PORTS, Trace, intersects};
 use skep_inspect::v1;
 
+use super::cause::{Origin, add_causes, causes};
 use super::client::optional;
 use super::leg::{Leg, refused, step};
-use super::path::{EXPLAINED_ADDRESSES_MAX, add_causes, causes, connect};
+use super::path::{EXPLAINED_ADDRESSES_MAX, connect};
 use crate::name::is_name;
 use crate::query::context::Context;
 use crate::transport::source::Source;
 
 const GATEWAY_API: &str = "/apis/gateway.networking.k8s.io/v1";
+const NO_RULE: &str = "no rule that the proxy serves has this host and path: correct the host, path \
+                       or pathType, and run skep net check for Ingresses that are not served";
 
 /// The legs after a connection that began on the node `first`. None unless it ends at a proxy.
 pub(super) async fn onward(
@@ -116,12 +119,18 @@ pub(super) async fn onward(
 
     "the ingress proxy".clone_into(&mut legs[0].answer.source);
     legs[0].answer.steps.splice(..0, steps);
-    for backend in trace.backends.iter().take(EXPLAINED_ADDRESSES_MAX) {
-        if backend.endpoints.is_empty() {
-            legs[0].causes.extend(causes(cx, &backend.service).await);
-        } else {
-            add_causes(cx, &mut legs, &backend.service).await;
-        }
+
+    if trace.status == Some(404) && trace.object.is_empty() {
+        legs[0].causes.push(NO_RULE.to_owned());
+    }
+
+    let backends = trace.backends.iter().take(EXPLAINED_ADDRESSES_MAX);
+    let (empty, served): (Vec<_>, Vec<_>) = backends.partition(|it| it.endpoints.is_empty());
+    for backend in empty {
+        legs[0].causes.extend(causes(cx, &backend.service).await);
+    }
+    if let Some(backend) = served.first() {
+        add_causes(cx, &node, Origin::Node, Some(&backend.service), &mut legs).await;
     }
     Ok(legs)
 }
