@@ -205,6 +205,11 @@ impl Args {
         }
     }
 
+    /// Whether it runs alongside another kubelet.
+    pub(crate) fn is_partial(&self) -> bool {
+        self.only.is_some()
+    }
+
     /// The settings of the node. The process must be in the node's network namespace.
     pub(crate) fn options(&self) -> Result<skep_noded::Options> {
         let name = self.name()?;

@@ -62,19 +62,24 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     settings::block_on(up(args, outside)).map(|()| ExitCode::SUCCESS)
 }
 
+impl Args {
+    /// The settings of the node. The process must be in the node's network namespace.
+    pub(crate) fn node_options(&self) -> Result<skep_noded::Options> {
+        let state_dir = self.state_dir.clone();
+        let state_dir = state_dir.unwrap_or_else(|| default_state_dir(&self.name));
+        self.node
+            .options(&self.name, state_dir, &self.cluster.service_cidr)
+    }
+}
+
 async fn up(args: &Args, outside: TcpSocket) -> Result<()> {
     let stop = CancellationToken::new();
-    let state_dir = args
-        .state_dir
-        .clone()
-        .unwrap_or_else(|| default_state_dir(&args.name));
+    let mut node = args.node_options()?;
+    let state_dir = node.state_dir.clone();
     let kubeconfig = args
         .kubeconfig
         .clone()
         .unwrap_or_else(|| state_dir.join("admin.kubeconfig"));
-    let mut node = args
-        .node
-        .options(&args.name, state_dir.clone(), &args.cluster.service_cidr)?;
     node.traces.clone_from(&args.log.tracing_config_file);
     crate::pause::provide(&mut node)?;
     let own = *node.node_ips.first().context("the node has no address")?;

@@ -38,6 +38,7 @@ pub use self::name::is_service;
 pub use self::output::printer::{Format, Printer};
 pub use self::output::text::{Text, table};
 pub use self::transport::maps::{Capture, Maps, OpenMaps};
+pub use self::transport::socket::sockets as local_sockets;
 
 /// Formats an error chain on one line.
 pub fn describe(error: &anyhow::Error) -> String {

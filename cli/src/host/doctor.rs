@@ -4,10 +4,12 @@
 
 mod paths;
 mod probe;
+mod running;
 
 use std::fs::File;
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -34,7 +36,8 @@ const LOCK_TIMEOUT_S: u32 = 60;
   skep doctor
   skep doctor --node worker-7 --outside 198.51.100.1:443 -o json
 
-Two temporary pods without containers send the traffic. The exit code is 1 if a path fails.")]
+Two temporary pods without containers send the traffic. The exit code is 1 if a path fails.
+If Skep is not installed, all nodes that run on this machine are tested.")]
 pub(crate) struct Args {
     /// Probe the paths to this node. May be repeated [default: the 16 nodes after this one, by
     /// name].
@@ -43,6 +46,9 @@ pub(crate) struct Args {
     /// A TCP server outside the cluster [default: a query to the node's first DNS server].
     #[arg(long, value_name = "ADDRESS:PORT")]
     outside: Option<SocketAddr>,
+    /// Test only the node with this socket, /var/lib/skep/NAME/run/skep.sock.
+    #[arg(long, env = "SKEP_SOCKET", value_name = "FILE")]
+    socket: Option<PathBuf>,
     /// The output format: table, wide, json, yaml, or jsonpath=TEMPLATE as for kubectl.
     #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     output: Format,
@@ -51,6 +57,9 @@ pub(crate) struct Args {
 /// The result for one path.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Check {
+    /// The node at which the path starts, if several are tested.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node: Option<String>,
     pub(super) path: String,
     pub(super) result: Verdict,
     detail: String,
@@ -83,12 +92,11 @@ struct Datapath {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let machine = Record::read()?.machine()?;
-    let node = machine
-        .node
-        .as_ref()
-        .context("this machine runs no pods: run `skep doctor` on a node")?;
-    let checks = crate::settings::block_on(examine(&machine, node, Some(args)))?;
+    let checks = match (Record::find()?, &args.socket) {
+        (_, Some(socket)) => examine_machine(&running::enter(socket)?, args)?,
+        (Some(record), None) => examine_machine(&record.machine()?, args)?,
+        (None, None) => examine_running(args)?,
+    };
     let _success = Printer::new_plain(args.output.clone()).rows(&checks, text)?;
     if matches!(args.output, Format::Table | Format::Wide) {
         let mut all: Vec<&Diagnosis> = Vec::new();
@@ -113,6 +121,44 @@ pub(super) async fn quick(machine: &Machine, node: &Node) -> Result<Vec<Check>> 
     examine(machine, node, None).await
 }
 
+fn examine_machine(machine: &Machine, args: &Args) -> Result<Vec<Check>> {
+    let node = machine
+        .node
+        .as_ref()
+        .context("this machine runs no pods: run `skep doctor` on a node")?;
+    crate::settings::block_on(examine(machine, node, Some(args)))
+}
+
+/// Tests the nodes that were started without `skep install`, one after the other.
+fn examine_running(args: &Args) -> Result<Vec<Check>> {
+    let sockets = running::sockets();
+    ensure!(
+        !sockets.is_empty(),
+        "Skep is not installed on this machine, and no node runs here: see `skep install --help`"
+    );
+
+    let mut all = Vec::new();
+    for socket in &sockets {
+        let machine = running::enter(socket)?;
+        let name = machine.node.as_ref().map(|node| node.options.name.clone());
+        // The paths to a node that `--node` names start at the others.
+        if sockets.len() > 1 && args.nodes.iter().any(|it| Some(it) == name.as_ref()) {
+            continue;
+        }
+
+        let node = name.filter(|_| sockets.len() > 1);
+        for check in examine_machine(&machine, args)? {
+            let node = node.clone();
+            all.push(Check { node, ..check });
+        }
+    }
+    ensure!(
+        !all.is_empty(),
+        "--node names all nodes of this machine: choose one with --socket"
+    );
+    Ok(all)
+}
+
 async fn examine(machine: &Machine, node: &Node, args: Option<&Args>) -> Result<Vec<Check>> {
     let _one_at_a_time = lock().await?;
     let cni = node.options.cni();
@@ -124,13 +170,12 @@ async fn examine(machine: &Machine, node: &Node, args: Option<&Args>) -> Result<
         Ok(prepared) => prepared,
         Err(error) => return Ok(vec![Check::failed("new pod", &error, no_pod(&error))]),
     };
-    let cx = ProbeContext::new(
-        machine,
-        node,
-        &datapath,
-        &pods,
-        in_time(node.client()).await.map(|(_, version)| version),
-    );
+    let api = if node.identity.servers.is_empty() {
+        None
+    } else {
+        Some(in_time(node.client()).await.map(|(_, version)| version))
+    };
+    let cx = ProbeContext::new(machine, node, &datapath, &pods, api);
     let mut probes = cx.local();
     if let Some(args) = args {
         probes.extend(cx.remote(
@@ -245,9 +290,17 @@ fn text(checks: &[Check]) -> Text {
             Verdict::Failed => "FAILED",
             Verdict::Skipped => "skipped",
         };
-        vec![check.path.clone(), result.to_owned(), check.detail.clone()]
+        let cells = [check.path.clone(), result.to_owned(), check.detail.clone()];
+        check.node.clone().into_iter().chain(cells).collect()
     };
-    table(&["PATH", "RESULT", "DETAIL"], checks.iter().map(row))
+    if checks.iter().any(|check| check.node.is_some()) {
+        table(
+            &["NODE", "PATH", "RESULT", "DETAIL"],
+            checks.iter().map(row),
+        )
+    } else {
+        table(&["PATH", "RESULT", "DETAIL"], checks.iter().map(row))
+    }
 }
 
 impl Check {
@@ -258,6 +311,7 @@ impl Check {
     ) -> Self {
         match outcome {
             Ok(detail) => Check {
+                node: None,
                 path: path.into(),
                 result: Verdict::Ok,
                 detail,
@@ -269,6 +323,7 @@ impl Check {
 
     fn failed(path: impl Into<String>, error: &anyhow::Error, diagnosis: Diagnosis) -> Self {
         Check {
+            node: None,
             path: path.into(),
             result: Verdict::Failed,
             detail: describe(error),
@@ -278,6 +333,7 @@ impl Check {
 
     fn skipped(path: impl Into<String>, reason: impl Into<String>) -> Self {
         Check {
+            node: None,
             path: path.into(),
             result: Verdict::Skipped,
             detail: reason.into(),

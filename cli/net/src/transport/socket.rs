@@ -52,7 +52,7 @@ pub(crate) fn node_of(socket: &Path) -> Option<String> {
 }
 
 /// Lists the sockets of all local nodes, including those nested in a cluster's directory.
-fn sockets() -> Vec<PathBuf> {
+pub fn sockets() -> Vec<PathBuf> {
     let inside = |dir: &Path| {
         std::fs::read_dir(dir)
             .into_iter()

@@ -31,8 +31,8 @@ pub(super) struct ProbeContext<'a> {
     options: &'a Options,
     datapath: &'a Datapath,
     pods: &'a [Pod; 2],
-    /// The API server's version, if the node reaches it.
-    api: Result<String>,
+    /// The API server's version, if the node reaches it. `None` if they are one process.
+    api: Option<Result<String>>,
     firewall: OnceLock<Option<Diagnosis>>,
 }
 
@@ -42,7 +42,7 @@ impl<'a> ProbeContext<'a> {
         node: &'a Node,
         datapath: &'a Datapath,
         pods: &'a [Pod; 2],
-        api: Result<String>,
+        api: Option<Result<String>>,
     ) -> Self {
         ProbeContext {
             machine,
@@ -180,12 +180,15 @@ impl<'a> ProbeContext<'a> {
     }
 
     fn api(&self) -> Check {
-        let outcome = self
-            .api
+        const PATH: &str = "node to API server";
+        let Some(api) = &self.api else {
+            return Check::skipped(PATH, "they are one process");
+        };
+        let outcome = api
             .as_ref()
             .cloned()
             .map_err(|error| anyhow!(describe(error)));
-        Check::new("node to API server", outcome, no_api)
+        Check::new(PATH, outcome, no_api)
     }
 
     fn service(&self) -> Check {
@@ -198,7 +201,7 @@ impl<'a> ProbeContext<'a> {
             .map(|_| format!("default/kubernetes at {service}"));
         Check::new(PATH, outcome.context(service), || {
             let firewall = || self.machine.server.as_ref().and_then(|_| self.firewall());
-            let api = || self.api.is_err().then(no_api);
+            let api = || matches!(self.api, Some(Err(_))).then(no_api);
             self.drift()
                 .or_else(api)
                 .or_else(firewall)
