@@ -12,7 +12,7 @@ use skep_testkit::cluster::read;
 const KINDS: &str = "\n## Kinds\n";
 
 /// Tests run in the directory of their package.
-fn in_checkout(path: &str) -> PathBuf {
+pub(crate) fn in_checkout(path: &str) -> PathBuf {
     std::env::current_dir().unwrap().join("../..").join(path)
 }
 

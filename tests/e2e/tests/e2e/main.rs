@@ -10,6 +10,7 @@ mod balancing;
 mod bgp;
 mod binary;
 mod browser;
+mod catalog;
 mod certificates;
 mod check;
 mod clients;
