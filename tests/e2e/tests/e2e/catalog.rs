@@ -149,7 +149,7 @@ fn the_guide_lists_every_fault() -> Result<()> {
         }
     }
 
-    let path = in_checkout("docs/guides/troubleshooting/faults.md");
+    let path = in_checkout("docs/reference/faults.md");
     let page = std::fs::read_to_string(&path)?;
     let (before, documented) = page.split_at(page.find("\n## ").unwrap_or(page.len()));
     if std::env::var_os("SKEP_UPDATE").is_some() {

@@ -1,7 +1,7 @@
 # Faults that users of Kubernetes meet, from upstream's guides to debugging Services and DNS, and
 # from public reports. `<broken|working>` is the difference between a fault and its healthy twin.
 #
-#   fault     what is wrong, for docs/guides/troubleshooting/faults.md
+#   fault     what is wrong, for docs/reference/faults.md
 #   service, pod, container, policy, ingress
 #             a merge patch for the spec of that template, which creates the object NAME
 #   objects   other objects
