@@ -105,6 +105,7 @@ annotations:
   # Skep writes the rest itself, but a tenant can put them on its own objects.
   - {kinds: [Service, Secret, EndpointSlice], prefix: ingress.skep.io/, groups: [{source: <any>, keys: <any>, forwards: <any>}]}
   - {kinds: [Pod], prefix: network.skep.io/, groups: [{on-other-node: <any>}]}
+  - {kinds: [Deployment, StatefulSet], prefix: service.skep.io/, groups: [{before-sleep: "replicas=<number>,template=<name>|<any>"}]}
   - {kinds: [Node], prefix: network.skep.io/, groups: [{service-proxy: <any>, serving: <any>}]}
   - {kinds: [Node], prefix: ingress.skep.io/, groups: [{proxy: <any>, sockets: <any>}]}
   - kinds: [Node, Namespace]
@@ -115,4 +116,5 @@ annotations:
     groups:
       - {apiserver.skep.io/address: <address>, network.skep.io/report: <any>, skep.io/charged-to: <any>, skep.io/via: <any>}
       - {network.skep.io/older-nodes-until: <any>}
+      - {service.skep.io/activity: <any>}
       - {skep.io/ca-rotation: <any>, skep.io/previous-token-sha256: <any>}
