@@ -102,7 +102,7 @@ enum Verb {
     Package(package::Args),
     /// Build kubectl-skep, its archive, and the manifest for krew.
     ///
-    /// Example: ./x plugin --url https://example.com/skep --out dist
+    /// Example: ./x plugin --url $URL --out dist
     Plugin(plugin::Args),
     /// Build a release: the packages for amd64 and arm64, a Helm chart, an SBOM, notes and
     /// checksums.

@@ -11,7 +11,8 @@ use crate::turns::in_turns;
 /// How long a link stays after its last connection.
 const KEPT: Duration = Duration::from_secs(60);
 
-/// Links that the dashboard's map shows. Namespaces take turns, each with its refused and busy ones.
+/// Links that the dashboard's map shows. Namespaces take turns, each with its refused and busy
+/// ones.
 #[doc(alias = "limit")]
 const SHOWN_LINKS_MAX: usize = 150;
 

@@ -115,7 +115,7 @@ fn open(like: IpAddr) -> io::Result<(Socket, u16)> {
     Ok((socket, id))
 }
 
-/// A classic BPF filter. Without it, a flood of other ICMP would fill the buffer and look like loss.
+/// A classic BPF filter. A flood of other ICMP would fill the buffer, and look like loss.
 fn only_replies(like: IpAddr, id: u16) -> [SockFilter; 7] {
     const LOAD_X: u16 = 0x01;
     const LOAD_X_HEADER_LEN: u16 = 0xb1;

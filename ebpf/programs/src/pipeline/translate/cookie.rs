@@ -4,8 +4,8 @@
 use skep_abi::{ConfigFlags, CtEntryFlags, CtKind, CtState, Metric, PROTO_TCP, SvcFlags};
 use skep_global::global;
 use skep_logic::{
-    Cookie, PackedOffer, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN, Waited, accepts_cookies,
-    backend_syn, cookie_syn_ack, is_flooded, offered_mss,
+    Cookie, PackedOffer, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN, Waited, accepts_cookies, backend_syn,
+    cookie_syn_ack, is_flooded, offered_mss,
 };
 
 use super::flood::{is_guarded, is_plain};
