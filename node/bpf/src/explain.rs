@@ -173,8 +173,8 @@ impl Origin {
 }
 
 impl<'a> Explainer<'a> {
-    /// Prepares the copy of the programs. Call it, and [`Explainer::explain`], in the node's network
-    /// namespace.
+    /// Prepares the copy of the programs. Call it, and [`Explainer::explain`], in the node's
+    /// network namespace.
     ///
     /// # Errors
     /// The calling thread is in another network namespace, or the kernel rejects a program.
@@ -268,6 +268,9 @@ impl<'a> Explainer<'a> {
         match self.kernel.maps[NODE_ADDRS].get(&address.into())? {
             Some(NODE_OWN) => return Ok(Ok(Origin::Node)),
             Some(_) => return Ok(Ok(Origin::ForeignPod(address))),
+            None if self.is_foreign() && self.around.netns.contains_key(&address) => {
+                return Ok(Ok(Origin::ForeignPod(address)));
+            }
             None => {}
         }
         let is_gateway = self.kernel.maps[EGRESS].get(&address.into())?.is_some();
@@ -308,9 +311,7 @@ impl<'a> Explainer<'a> {
             Origin::Node => self.send_from_node(target, proto, steps),
             Origin::ForeignPod(address) => {
                 let source = SocketAddr::new(address, self.free_port(address, target, proto));
-                let decision = "another CNI manages the pod network and carries the packet";
-                steps.push(step("pod network", decision, Vec::new()));
-                Ok(forwarded(source, target, "pod network"))
+                Ok(self.enter_pod_network(source, target, proto, steps))
             }
             Origin::Outside(ifindex, address) => {
                 let source = SocketAddr::new(address, self.free_port(address, target, proto));
@@ -389,6 +390,28 @@ impl<'a> Explainer<'a> {
                 self.run_from("pod_ingress", endpoint.ifindex, &mut packet, steps)
             }
             None => self.run_from("host_egress", ifindex, &mut packet, steps),
+        }
+    }
+
+    /// Whether another CNI manages the pod network.
+    fn is_foreign(&self) -> bool {
+        self.config.flags.contains(ConfigFlags::FOREIGN)
+    }
+
+    /// Another CNI takes the packet. Only a local pod's listeners can be examined.
+    fn enter_pod_network(
+        &self,
+        source: SocketAddr,
+        target: SocketAddr,
+        proto: u8,
+        steps: &mut Vec<Step>,
+    ) -> Outcome {
+        let decision = "another CNI carries the packet; its routes and policies are not examined";
+        steps.push(step("pod network", decision, Vec::new()));
+        if self.around.netns.contains_key(&target.ip()) {
+            self.arrive_at_pod(source, target, proto, target.ip(), steps)
+        } else {
+            forwarded(source, target, "pod network")
         }
     }
 

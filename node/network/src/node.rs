@@ -279,6 +279,21 @@ impl NodeNetwork {
         .with_wireguard(self.wireguard.clone());
         if self.options.mode.has_pod_network() {
             inspect = inspect.with_bgp(Arc::clone(&self.peers) as _);
+        } else {
+            let pods = self.pod_namespaces();
+            // An address that several pods have belongs to none.
+            let only = |(address, paths): (_, Vec<_>)| {
+                let [path] = paths.try_into().ok()?;
+                Some((address, path))
+            };
+            let find = move || {
+                pods.by_address()
+                    .into_iter()
+                    .flatten()
+                    .filter_map(only)
+                    .collect()
+            };
+            inspect = inspect.with_foreign_pods(Arc::new(find));
         }
         Ok(inspect)
     }

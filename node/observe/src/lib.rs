@@ -37,7 +37,7 @@ pub use export::{FlowExport, FlowExportError};
 pub use flows::UnknownVerdict;
 pub use lookup::{Lookups, TraceRoute};
 pub use nouns::{Query, delete_connections, get};
-pub use service::{Bgp, InspectService};
+pub use service::{Bgp, FindNamespaces, InspectService};
 pub use skep_bpf::{CapturedPacket, ExplainContext, Inspector, pin_dir};
 pub use skep_inspect::v1;
 pub use skep_tables::Difference;

@@ -1,6 +1,6 @@
 //! Server of the node's socket.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use skep_bpf::{
-    Datapath, DebugLines, Error, ExplainContext, Inspector, OpenConnections, TrialCache,
+    Datapath, DebugLines, Error, ExplainContext, Inspector, OpenConnections, Phase, TrialCache,
 };
 use skep_cni::{Network, WireGuard};
 use skep_inspect::{Preflight, TrafficRow};
@@ -42,6 +42,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const SAMPLE_PAUSE_FACTOR: u32 = 200;
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
+/// Finds the network namespace of each address of another CNI's local pods. Blocks.
+pub type FindNamespaces = Arc<dyn Fn() -> HashMap<IpAddr, PathBuf> + Send + Sync>;
+
 /// The node's BGP speaker.
 pub trait Bgp: Send + Sync {
     /// The BGP sessions.
@@ -67,6 +70,7 @@ pub struct InspectService {
     dns_dir: Option<PathBuf>,
     wireguard: Option<Arc<WireGuard>>,
     xdp: Option<watch::Receiver<v1::Xdp>>,
+    foreign_pods: Option<FindNamespaces>,
     paths: Option<watch::Receiver<Vec<v1::Path>>>,
     /// One search for connections at a time, because tenants can cause them.
     observing: Arc<Mutex<()>>,
@@ -116,6 +120,7 @@ impl InspectService {
             dns_dir: None,
             wireguard: None,
             xdp: None,
+            foreign_pods: None,
             paths: None,
             observing: Arc::default(),
             trials: Default::default(),
@@ -163,6 +168,15 @@ impl InspectService {
     pub fn with_xdp(self, xdp: watch::Receiver<v1::Xdp>) -> Self {
         Self {
             xdp: Some(xdp),
+            ..self
+        }
+    }
+
+    /// Also explains connections from and to the pods of another CNI.
+    #[must_use]
+    pub fn with_foreign_pods(self, find: FindNamespaces) -> Self {
+        Self {
+            foreign_pods: Some(find),
             ..self
         }
     }
@@ -528,7 +542,13 @@ impl InspectService {
         omits_connections: bool,
     ) -> Result<v1::Explanation, Status> {
         let datapath = self.datapath()?;
+        if datapath.phase() == Phase::Observing {
+            return Err(Status::failed_precondition(
+                "kube-proxy serves this node, so Skep's programs decide nothing: use skep net check",
+            ));
+        }
         let verifiers = self.verifiers.clone();
+        let foreign_pods = self.foreign_pods.clone();
         let trial = Arc::clone(&self.trials[usize::from(omits_connections)]);
         let mut turn = trial.lock_owned().await;
         let mut context = ExplainContext {
@@ -556,6 +576,9 @@ impl InspectService {
 
         let answer = blocking(move || {
             let _turn = turn;
+            context
+                .netns
+                .extend(foreign_pods.into_iter().flat_map(|find| find()));
             explain(&datapath.inspect(), &context, &find_pod, &request)
         });
         match answer.await? {

@@ -118,6 +118,20 @@ impl Explainer<'_> {
         steps: &mut Vec<Step>,
     ) -> Result<After, Error> {
         let before = ends(packet);
+        // The interfaces of another CNI are not meant to have a program.
+        if program == "host_egress"
+            && self.is_foreign()
+            && self.kernel.maps[INTERFACES].get(&ifindex)?.is_none()
+        {
+            let Ends {
+                source,
+                destination,
+                proto,
+                ..
+            } = before;
+            let outcome = self.enter_pod_network(source, destination, proto, steps);
+            return Ok(After::End(outcome));
+        }
         if !self.is_attached(program, ifindex, steps)? {
             return self.pass(program, ifindex, &before, steps);
         }
@@ -231,28 +245,21 @@ impl Explainer<'_> {
         let is_own = self.kernel.maps[NODE_ADDRS].get(&seen.source.ip().into())? == Some(NODE_OWN);
         let from = (!is_own).then_some((seen.source, ifindex));
         let out = route(seen.destination, seen.proto, from)?.map_or(ifindex, |route| route.ifindex);
-        if self.config.flags.contains(ConfigFlags::FOREIGN)
-            && self.kernel.maps[INTERFACES].get(&out)?.is_none()
-        {
-            steps.push(step(
-                at,
-                &format!(
-                    "sends it via {}, which is not the node's own",
-                    interface_name(out)
-                ),
-                Vec::new(),
-            ));
-            return Ok(After::End(forwarded(
-                seen.source,
-                seen.destination,
-                "pod network",
-            )));
-        }
         steps.push(step(
             at,
             &format!("sends it via {}", interface_name(out)),
             Vec::new(),
         ));
+        // A test run of `host_egress` would take the translated packet for another container's, and
+        // give it a new port.
+        if self.is_foreign() && self.kernel.maps[INTERFACES].get(&out)?.is_some() {
+            let mut outcome =
+                self.leave(&interface_name(out), "via this interface", seen, steps)?;
+            if outcome.receiver == "outside" {
+                "the backend".clone_into(&mut outcome.receiver);
+            }
+            return Ok(After::End(outcome));
+        }
         Ok(After::Program("host_egress", out))
     }
 
@@ -405,9 +412,11 @@ impl Explainer<'_> {
         }
         let Some((entry, node)) = self.remote(seen.destination.ip())?.filter(|_| !is_diverted)
         else {
+            // Another CNI's pods on other nodes look like hosts outside.
+            let left = if self.is_foreign() { "node" } else { "cluster" };
             steps.push(step(
                 at,
-                &format!("leaves the cluster {how}, from {}", text(seen.source)),
+                &format!("leaves the {left} {how}, from {}", text(seen.source)),
                 Vec::new(),
             ));
             return Ok(forwarded(seen.source, seen.destination, "outside"));

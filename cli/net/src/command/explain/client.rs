@@ -160,6 +160,15 @@ impl Client {
         self.name.parse().ok()
     }
 
+    /// The pod's address for a connection to `to`, if its node may not know pods by name.
+    pub(super) async fn foreign_address(&self, to: Option<IpAddr>) -> Option<IpAddr> {
+        let pod = self.pod.as_ref().filter(|pod| !is_in_host_network(pod))?;
+        let config: v1::Config = self.node.get("config", &[]).await.ok()?;
+        let mut own = addresses(pod);
+        own.sort_by_key(|it| to.is_some_and(|to| to.is_ipv4() != it.is_ipv4()));
+        own.first().copied().filter(|_| config.foreign_pods)
+    }
+
     /// Starts the path of a client that is no pod at the node that has its address, or `to`.
     pub(super) async fn enter_at(&mut self, cx: &Context, to: Option<IpAddr>) -> Result<()> {
         let Some(own) = self.outside().filter(|_| cx.is_cluster()) else {

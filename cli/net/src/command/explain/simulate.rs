@@ -17,7 +17,9 @@ pub(super) async fn simulate(
     to: &Destination,
     without_socket: bool,
 ) -> Result<(Vec<Leg>, Result<Vec<Leg>>)> {
-    let mut legs = connect(cx, &client.node, &client.name, &to.targets, without_socket).await?;
+    let address = client.foreign_address(to.address).await;
+    let source = address.map_or_else(|| client.name.clone(), |it| it.to_string());
+    let mut legs = connect(cx, &client.node, &source, &to.targets, without_socket).await?;
     let origin = match (&client.pod, client.outside()) {
         _ if client.name == "node" => Origin::Node,
         (Some(pod), _) => Origin::Pod(pod),
@@ -27,6 +29,9 @@ pub(super) async fn simulate(
     add_causes(cx, &client.node, origin, None, &mut legs).await;
 
     if let Some(Leg { answer, .. }) = legs.first_mut() {
+        if address.is_some() {
+            answer.source = format!("{} ({source})", client.name);
+        }
         answer.steps.splice(..0, to.steps.iter().cloned());
         if let Some((address, protocol)) = to.address.and(answer.destination.split_once(' '))
             && !to.title.starts_with(address)
