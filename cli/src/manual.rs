@@ -208,7 +208,12 @@ mod tests {
                 let words = line.split_whitespace().take_while(|word| *word != "helm");
                 let mut words = words.skip_while(|word| *word != "skep");
                 count += usize::from(words.next().is_some());
-                assert_eq!(unknown(&command, words), None, "{}: {line}", path.display());
+                let binary = if line.contains("kubectl skep ") {
+                    command.find_subcommand("net").unwrap()
+                } else {
+                    &command
+                };
+                assert_eq!(unknown(binary, words), None, "{}: {line}", path.display());
             }
         }
         assert!(count > 50, "only {count} commands were found");
