@@ -16,6 +16,10 @@ fn main() -> std::io::Result<()> {
         "Counter.unavailable",
         "#[serde(skip_serializing_if = \"String::is_empty\")]",
     );
+    build = build.field_attribute(
+        "Status.observer",
+        "#[serde(skip_serializing_if = \"Option::is_none\")]",
+    );
     build = build
         .btree_map(".skep.inspect.v1.Service.properties")
         .field_attribute(

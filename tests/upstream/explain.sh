@@ -41,6 +41,10 @@ check() {
     explains 1 "listens only on 127.0.0.1:8080" client svc/loopback
     fails connects typo
     explains 1 no_backend client svc/typo
+
+    explains 0 "forwarded to explain/near" client http://near/
+    fails k exec client -- timeout 5 wget -qO- http://fra/
+    explains 1 "the nearest is far" client http://fra/
 }
 
 docs "Skep's network"

@@ -69,6 +69,7 @@ pub(crate) fn test_chart() -> Result<()> {
         ("hosts.sh", "vxlan", "iptables"),
         ("chained.sh", "vxlan", "iptables"),
         ("explain.sh", "vxlan", "iptables"),
+        ("observe.sh", "vxlan", "iptables"),
         ("network.sh", "none", "none"),
         // The modes service-proxy and chained, and then the mode network.
         ("scale-to-zero.sh", "vxlan", "iptables"),

@@ -1,5 +1,6 @@
 //! The command line of `skep net`: its global flags, and the dispatch to one command.
 
+mod mode;
 mod noun;
 
 use std::process::ExitCode;
@@ -106,6 +107,7 @@ async fn answer(args: NetArgs, open_maps: Option<OpenMaps>) -> Result<ExitCode> 
         "this command needs a running node: omit --from"
     );
     cx.open_archive()?;
+    mode::check(&cx, &noun).await?;
 
     let run = async {
         loop {

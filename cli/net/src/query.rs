@@ -6,4 +6,5 @@ pub(super) mod duplicates;
 pub(super) mod flows;
 pub(super) mod lookup;
 pub(super) mod object;
+pub(super) mod pod_names;
 pub(super) mod selection;

@@ -15,12 +15,10 @@ rules:
   - apiGroups: [""]
     resources: [events]
     verbs: [create, patch]
-  {{- if or (ne .Values.mode "observe") .Release.IsUpgrade }}
-  # For pods with sidecars, also while a node returns to kube-proxy.
+  # For the names in flows, and for pods with sidecars.
   - apiGroups: [""]
     resources: [pods]
     verbs: [list, watch]
-  {{- end }}
   {{- if has .Values.mode (list "chained" "network") }}
   - {apiGroups: [""], resources: [namespaces], verbs: [list, watch]}
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}

@@ -65,7 +65,7 @@ flags! {
         const ANSWERS_EMPTY = 1 << 12;
         /// Cluster IPs are served to other hosts, on all interfaces (ADR 378).
         const ROUTED_CLUSTER_IPS = 1 << 15;
-        /// No program is attached to sockets or interfaces (ADR 349).
+        /// No program that changes traffic is attached to sockets or interfaces (ADR 349).
         const DETACHED = 1 << 16;
         /// New connections to Services are left to netfilter.
         const DRAINING = 1 << 17;

@@ -25,6 +25,12 @@ maps! {
         entries: ENDPOINTS::SPEC.entries,
         key_name: "ifindex",
     }
+
+    /// The network namespaces of another CNI's local pods, by address. Only reports use them.
+    FOREIGN_PODS: Hash<Ip, u64> by Daemon {
+        entries: ENDPOINTS::SPEC.entries,
+        value_name: "netns_cookie",
+    }
 }
 
 /// The rows of each CPU for flows that bypass the host stack, as a power of two (ADR 405).

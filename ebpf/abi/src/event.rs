@@ -169,6 +169,11 @@ pub const RECENT_PER_MINUTE_MAX: u32 = 1_024;
 #[doc(alias = "limit")]
 pub const CROWDED_EVENTS_PER_TICK_MAX: u32 = 64;
 
+/// The newest connections whose backend a node remembers while kube-proxy serves it. One that is
+/// forgotten before its answer shows the Service's address as its backend, and may count twice.
+#[doc(alias = "limit")]
+pub const OBSERVED_CONNECTIONS_MAX: u32 = 32_768;
+
 /// The row of `RECENT_RATES` that has the end of the last minute in which a forwarded flow was not
 /// kept, in minutes of the monotonic clock; 0 if there was none.
 pub const RECENT_GAP_ROW: u32 = RECENT_RATES::SPEC.entries - 1;

@@ -67,7 +67,16 @@ pub struct KernelLayout {
     pub no_socket: u32,
     /// The row of `KERNEL_DROPS` for each reason; 0 if the reason is ignored.
     pub rows: [u8; KERNEL_REASONS],
+    /// `sk_buff._nfct`; 0 if the kernel's BTF does not describe netfilter's connections.
+    pub skb_nfct: u32,
+    /// `nf_conn.status`
+    pub conn_status: u32,
+    /// `nf_conn.tuplehash[].tuple`: the original direction, and that of replies.
+    pub conn_tuples: [u32; 2],
 }
+
+/// The size of `struct nf_conntrack_tuple`, whose members programs read at fixed offsets.
+pub const NETFILTER_TUPLE_LEN: u32 = 40;
 
 impl Default for KernelLayout {
     fn default() -> Self {
@@ -77,5 +86,5 @@ impl Default for KernelLayout {
 }
 
 layout! {
-    KernelLayout = 316,
+    KernelLayout = 332,
 }

@@ -8,6 +8,7 @@ mod host;
 mod kfree_skb;
 mod l3;
 mod maintenance;
+mod observer;
 mod pod;
 mod sock_addr;
 mod sock_ops;

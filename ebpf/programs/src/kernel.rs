@@ -3,6 +3,7 @@
 pub mod fib;
 pub mod frame;
 pub mod memory;
+pub mod netfilter;
 pub mod packet;
 pub mod skb;
 pub mod socket;

@@ -4,5 +4,6 @@ pub mod event;
 pub mod failure;
 pub mod history;
 pub mod listener;
+pub mod netfilter;
 pub mod stats;
 pub mod traffic;

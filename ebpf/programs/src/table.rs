@@ -14,6 +14,7 @@ pub mod handover;
 pub mod hop;
 pub mod inherited;
 pub mod lru;
+pub mod observed;
 pub mod policy;
 pub mod rate;
 pub mod service;

@@ -47,9 +47,23 @@ pub enum Kind {
     UDPRoute,
 }
 
+/// The parts of Skep that a cluster has, which decide what a remedy may advise.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Platform {
+    /// All, including its DNS servers and its ingress proxy.
+    #[default]
+    Skep,
+    /// Its pod network and load balancers, as a chart.
+    Network,
+    /// At most its service proxy and policies.
+    Other,
+}
+
 /// The objects of a cluster, or of one namespace.
 #[derive(Default)]
 pub struct Cluster {
+    /// What runs the cluster.
+    pub platform: Platform,
     /// The only namespace that was listed.
     pub(crate) scope: Option<String>,
     listed: BTreeSet<Kind>,

@@ -18,7 +18,7 @@ use crate::Severity::{Error, Note, Warning};
 use crate::finding::{Problem, some_of};
 use crate::index::Index;
 use crate::object::{Labels, Meta};
-use crate::{Cluster, Kind};
+use crate::{Cluster, Kind, Platform};
 
 const CONTROLLER: &str = "skep.io/gateway-controller";
 
@@ -236,7 +236,7 @@ fn no_class(cluster: &Cluster, ingress: &Ingress) -> Option<Problem> {
 fn is_ours(cluster: &Cluster, ingress: &Ingress) -> Option<bool> {
     let name = class_name(ingress);
     if !cluster.knows(Kind::IngressClass, "") {
-        return Some(name.is_none_or(|name| name == "skep"));
+        return Some(cluster.platform == Platform::Skep && name.is_none_or(|name| name == "skep"));
     }
     let is_wanted = |class: &&IngressClass| match name {
         Some(_) => class.metadata.name.as_ref() == name,

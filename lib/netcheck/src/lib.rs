@@ -23,7 +23,7 @@ mod service;
 #[cfg(test)]
 mod tests;
 
-pub use cluster::{Cluster, Kind};
+pub use cluster::{Cluster, Kind, Platform};
 pub use finding::{Finding, Severity};
 pub use ingress::{IngressField, review_ingresses};
 pub use nearest::is_typo;

@@ -17,7 +17,7 @@ use crate::Severity::{Error, Note, Warning};
 use crate::finding::{Problem, some_of};
 use crate::index::Index;
 use crate::object::{Meta, Pod, Service, protocol};
-use crate::{Kind, nearest, policy};
+use crate::{Kind, Platform, nearest, policy};
 
 /// The labels that controllers add to those of a template.
 const GENERATED_LABELS: [&str; 4] = [
@@ -376,10 +376,17 @@ fn load_balancer(
         .unwrap_or_default();
     let remedy = match spec.load_balancer_class.as_deref() {
         _ if port_ranges::caused(&why) => port_ranges::CONFLICT_REMEDY.to_owned(),
-        None | Some("skep.io/load-balancer") => {
+        None if index.cluster.platform == Platform::Other => {
+            "check that the cluster has a load balancer controller, and see the Service's Events"
+                .to_owned()
+        }
+        None | Some("skep.io/load-balancer") if index.cluster.platform != Platform::Other => {
             "add a LoadBalancerIPPool with a free address for this Service".to_owned()
         }
-        Some(class) => format!("check that a controller for the class {class} runs"),
+        class => {
+            let class = class.unwrap_or_default();
+            format!("check that a controller for the class {class} runs")
+        }
     };
     let severity = Error.unless(refusal.is_none() && index.is_recent(&metadata.creation_timestamp));
     Some(severity.of(

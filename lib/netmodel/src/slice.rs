@@ -110,6 +110,8 @@ pub struct Endpoint {
     pub hostname: Option<Box<str>>,
     /// The UID of its pod. Not in the network stream.
     pub pod_uid: Option<Box<str>>,
+    /// The name of its pod, in the slice's namespace. Not in the network stream.
+    pub pod_name: Option<Box<str>>,
 }
 
 /// An address of an endpoint.
@@ -339,6 +341,7 @@ impl Endpoint {
             for_nodes: Box::default(),
             hostname: None,
             pod_uid: None,
+            pod_name: None,
         })
     }
 
@@ -425,6 +428,8 @@ fn decode_endpoint(object: &api::Endpoint) -> Option<Endpoint> {
     let node_name = object.node_name.as_deref();
     let hostname = object.hostname.as_deref().filter(|name| !name.is_empty());
     let pod_uid = object.target_ref.as_ref().and_then(|it| it.uid.as_deref());
+    let target = object.target_ref.as_ref();
+    let pod = target.filter(|it| it.kind.as_deref() == Some("Pod"));
 
     Some(Endpoint {
         conditions: Conditions::new(conditions.ready, conditions.serving, conditions.terminating),
@@ -444,6 +449,7 @@ fn decode_endpoint(object: &api::Endpoint) -> Option<Endpoint> {
             .collect(),
         hostname: hostname.map(Into::into),
         pod_uid: pod_uid.map(Into::into),
+        pod_name: pod.and_then(|it| it.name.as_deref()).map(Into::into),
         ..Endpoint::new(addresses)?
     })
 }

@@ -19,7 +19,7 @@ const DENIALS_MAX: usize = 32_768;
 /// Why a TCP connection is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// A policy has dropped one of its packets.
+    /// A policy or a firewall has dropped one of its packets.
     Denied,
     /// The client has given up.
     Unanswered,
@@ -57,6 +57,8 @@ impl Failure {
     pub fn of(verdict: &str, reason: &str) -> Option<Self> {
         match (verdict, reason) {
             ("dropped", reason) if reason.ends_with("_policy") => Some(Self::Denied),
+            // The policies of most other CNI plugins are rules of netfilter.
+            ("dropped", "kernel_netfilter_drop") => Some(Self::Denied),
             ("refused", "unanswered") => Some(Self::Unanswered),
             _ => None,
         }

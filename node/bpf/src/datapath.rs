@@ -12,6 +12,7 @@ pub(crate) mod endpoint;
 mod growth;
 pub(crate) mod ids;
 mod local_server;
+mod observer;
 mod open;
 pub(crate) mod orphan;
 pub(crate) mod policy;

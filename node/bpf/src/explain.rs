@@ -60,6 +60,8 @@ pub struct ExplainContext {
     pub netns: HashMap<IpAddr, PathBuf>,
     /// Names of the policies that select a local pod: for ingress (`true`), or for egress.
     pub policies: Option<Box<dyn Fn(IpAddr, bool) -> Vec<String> + Send + Sync>>,
+    /// Names the pod of another CNI that has an address.
+    pub pod_at: Option<Box<dyn Fn(IpAddr) -> Option<String> + Send + Sync>>,
     /// Whether test runs get a small, empty connection table instead of a copy. They still show a
     /// share that is used up, but neither a lack of source ports nor a client's sessions.
     pub omits_connections: bool,
@@ -479,11 +481,11 @@ impl<'a> Explainer<'a> {
             .flatten()
             .map_or(0, |endpoint| endpoint.id);
         let name = self.name(NAME_ENDPOINT, id);
-        if name.is_empty() {
-            address.to_string()
-        } else {
-            name
+        if !name.is_empty() {
+            return name;
         }
+        let foreign = self.around.pod_at.as_ref().and_then(|find| find(address));
+        foreign.unwrap_or_else(|| address.to_string())
     }
 
     /// The name of an id; empty if the tables have none.

@@ -8,6 +8,7 @@ pub(crate) mod layout;
 pub(crate) mod load;
 pub(crate) mod migrate;
 pub(crate) mod object;
+pub(crate) mod observer;
 pub(crate) mod options;
 pub(crate) mod tracepoint;
 pub(crate) mod uplink;

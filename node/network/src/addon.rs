@@ -14,7 +14,7 @@ use serde_json::json;
 use skep_cni::{Install, Sysctls};
 use skep_informer::{EventType, Recorder, SharedWatch};
 use skep_netstream::Replica;
-use skep_observe::{Lookups, preflight};
+use skep_observe::preflight;
 use skep_supervisor::Tasks;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -55,18 +55,16 @@ struct Addon {
 #[inline(never)]
 pub fn run_addon(
     options: Options,
-    lookups: Lookups,
     host: Result<()>,
     client: Client,
     stop: CancellationToken,
 ) -> LocalBoxFuture<'static, Result<()>> {
     // Boxed, so that it is compiled in this crate (ADR 361).
-    Box::pin(run_addon_unboxed(options, lookups, host, client, stop))
+    Box::pin(run_addon_unboxed(options, host, client, stop))
 }
 
 async fn run_addon_unboxed(
     mut options: Options,
-    lookups: Lookups,
     host: Result<()>,
     client: Client,
     stop: CancellationToken,
@@ -92,7 +90,7 @@ async fn run_addon_unboxed(
     // Probes are answered while the network starts, which can take long.
     let ended = tokio::select! {
         ended = probes => ended,
-        ended = async { host?; addon.serve(lookups, &mut tasks).await } => ended,
+        ended = async { host?; addon.serve(&mut tasks).await } => ended,
     };
 
     parts.cancel();
@@ -157,7 +155,7 @@ impl Addon {
     }
 
     /// Returns only after an error.
-    async fn serve(&mut self, lookups: Lookups, tasks: &mut Tasks) -> Result<()> {
+    async fn serve(&mut self, tasks: &mut Tasks) -> Result<()> {
         self.node.options.validate()?;
         // An administrator can fix these errors while the pod waits.
         while let Err(error) = self.observe_node().await {
@@ -174,8 +172,7 @@ impl Addon {
         save_sysctls(&self.node.options.state_dir).context("save the sysctls")?;
         self.node
             .open(&self.client, &root, pods.as_ref().unwrap_or(&root))
-            .await?
-            .set_lookups(lookups);
+            .await?;
         self.cni()
             .install_plugins(Path::new("/proc/self/exe"))
             .context("install the CNI plugin")?;

@@ -43,6 +43,7 @@ mod election;
 mod encryption;
 mod endpoints;
 mod floods;
+mod foreign_pods;
 mod host_ports;
 mod inputs;
 mod interfaces;

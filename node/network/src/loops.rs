@@ -77,6 +77,7 @@ const LOOPS: &[Loop] = &[
     Loop::new("services", ALL, start_services),
     Loop::new("network-policy", POLICY, start_policy),
     Loop::new("chained-pods", &[Chained], start_chained_pods),
+    Loop::new("foreign-pods", PROXY, start_foreign_pods),
     Loop::new("traffic", ALL, start_traffic),
     Loop::new("flow-counts", ALL, start_flow_counts),
     Loop::new("flow-export", POLICY, start_flow_export),
@@ -416,8 +417,7 @@ fn start_xdp(wiring: &mut Wiring<'_>) -> Result<()> {
 
 fn start_takeover(wiring: &mut Wiring<'_>) -> Result<()> {
     let datapath = wiring.node.datapath()?;
-    // An observer's role may not allow it to watch Pods. It needs this loop only to hand back a
-    // node that an earlier daemon served.
+    // An observer needs this loop only to hand back a node that an earlier daemon served.
     let never_serves = wiring
         .options
         .handover()
@@ -524,12 +524,14 @@ fn start_services(wiring: &mut Wiring<'_>) -> Result<()> {
         let name = options.name.clone();
         let client = wiring.client.clone();
         let algorithm = Arc::clone(&wiring.node.algorithm);
+        let pods = Arc::clone(&wiring.node.foreign_pods);
         wiring.spawn(move |stop| {
             service_watches::run(
                 name.clone(),
                 client.clone(),
                 writer.clone(),
                 Arc::clone(&algorithm),
+                Arc::clone(&pods),
                 stop,
             )
         });
@@ -599,6 +601,24 @@ fn start_chained_pods(wiring: &mut Wiring<'_>) -> Result<()> {
     wiring.spawn(move |stop| {
         let run = Arc::clone(&chained).run(client.clone(), name.clone(), warn.clone());
         stop.run_until_cancelled_owned(on_own_thread(run))
+    });
+    Ok(())
+}
+
+fn start_foreign_pods(wiring: &mut Wiring<'_>) -> Result<()> {
+    let pods = Arc::clone(&wiring.node.foreign_pods);
+    let client = wiring.client.clone();
+    let name = wiring.options.name.clone();
+    let datapath = wiring.node.datapath()?;
+    let namespaces = wiring.node.pod_namespaces();
+
+    wiring.spawn(move |stop| {
+        stop.run_until_cancelled_owned(Arc::clone(&pods).run(
+            client.clone(),
+            name.clone(),
+            Arc::clone(&datapath),
+            namespaces.clone(),
+        ))
     });
     Ok(())
 }
@@ -695,7 +715,7 @@ mod tests {
     #[test]
     fn a_service_proxy_runs_only_the_loops_for_services() {
         let expected = "conntrack floods stale-sockets outliers interfaces xdp firewall takeover \
-                        lifecycle stand-in health services traffic flow-counts";
+                        lifecycle stand-in health services foreign-pods traffic flow-counts";
         assert_eq!(names(Observe).join(" "), expected);
 
         let mut added = names(ServiceProxy);

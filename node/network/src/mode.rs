@@ -10,7 +10,7 @@ pub enum Mode {
     #[default]
     #[value(skip)]
     Node,
-    /// A service proxy that builds its tables and reports, but changes no traffic.
+    /// Reports flows, drops and bytes beside kube-proxy and any CNI plugin, and changes no traffic.
     Observe,
     /// A kube-proxy replacement. Does not need Skep's kubelet, container runtime or pod network.
     ServiceProxy,

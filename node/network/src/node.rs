@@ -9,12 +9,13 @@ use anyhow::{Context as _, Result, ensure};
 use skep_bpf::{Datapath, Phase};
 use skep_cni::{CniService, Network, WireGuard};
 use skep_netmodel::{Failsafe, dns_server_pod};
-use skep_observe::{InspectService, Timing, Verify, v1};
+use skep_observe::{InspectService, Lookups, Timing, Verify, v1};
 use tokio::sync::watch;
 
 use crate::bgp::Peers;
 use crate::chained::Chained;
 use crate::endpoints::PodEndpoints;
+use crate::foreign_pods::ForeignPods;
 use crate::interfaces::Interfaces;
 use crate::kube_proxy::{DefaultAlgorithm, Objections, StandIn};
 use crate::options::Options;
@@ -42,6 +43,8 @@ pub struct NodeNetwork {
     pub(crate) stand_in: Arc<StandIn>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) paths: Arc<Paths>,
+    /// Empty with Skep's own pod network.
+    pub(crate) foreign_pods: Arc<ForeignPods>,
     pub(crate) xdp: watch::Sender<v1::Xdp>,
     datapath: Option<Arc<Datapath>>,
     interfaces: Option<Arc<Interfaces>>,
@@ -85,6 +88,7 @@ impl NodeNetwork {
             health,
             peers: Arc::default(),
             paths: Arc::default(),
+            foreign_pods: Arc::default(),
             xdp: watch::Sender::default(),
             datapath: None,
             interfaces: None,
@@ -248,6 +252,7 @@ impl NodeNetwork {
             &self.datapath()?,
             pods,
             names,
+            Arc::clone(&self.foreign_pods),
         ));
         Ok(())
     }
@@ -259,6 +264,7 @@ impl NodeNetwork {
         verifiers.extend(self.policy_tables.clone().map(|tables| tables as _));
         verifiers.extend(self.chained.clone().map(|chained| chained as _));
         verifiers.push(self.interfaces()?);
+        verifiers.push(Arc::clone(&self.foreign_pods) as _);
 
         let timings = [
             Arc::clone(&self.programming),
@@ -294,6 +300,9 @@ impl NodeNetwork {
                     .collect()
             };
             inspect = inspect.with_foreign_pods(Arc::new(find));
+        }
+        if self.options.mode.replaces_kube_proxy() {
+            inspect.set_lookups(Lookups::of_other_kubelet());
         }
         Ok(inspect)
     }

@@ -14,6 +14,7 @@ use skep_netstream::Item;
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
+use crate::foreign_pods::ForeignPods;
 use crate::host_ports;
 use crate::inputs::on_own_thread;
 use crate::kube_proxy::DefaultAlgorithm;
@@ -29,6 +30,7 @@ pub(crate) async fn run(
     client: Client,
     writer: ServiceLoop,
     default: Arc<DefaultAlgorithm>,
+    pods: Arc<ForeignPods>,
     stop: CancellationToken,
 ) {
     let mut wanted = default.wanted.subscribe();
@@ -41,6 +43,7 @@ pub(crate) async fn run(
             client.clone(),
             writer.clone(),
             algorithm,
+            Arc::clone(&pods),
             round.clone(),
         );
         let mut serving = std::pin::pin!(serving);
@@ -60,6 +63,7 @@ async fn serve(
     client: Client,
     writer: ServiceLoop,
     algorithm: Algorithm,
+    pods: Arc<ForeignPods>,
     stop: CancellationToken,
 ) {
     let (watching, mut node_state) = own_node::watch(&client, &name, stop.clone());
@@ -92,7 +96,9 @@ async fn serve(
         let (services, nodes) = with_nodes(watch(&client, selected()), client.clone());
         let items = select(
             services.map(move |event| Item::Service(with_default(event, algorithm))),
-            watch(&client, selected()).map(Item::Slice),
+            watch(&client, selected())
+                .inspect(move |event| pods.note_slice(event))
+                .map(Item::Slice),
         );
         let inputs = writer.follow(items.boxed(), host_ports::none(), zones.boxed(), nodes);
         on_own_thread(writer.run(inputs, identity, stop)).await;

@@ -15,7 +15,9 @@ use skep_netmodel::ZONE;
 use skep_netstream::Replica;
 use skep_observe::{Traffic, TrafficPods, Verify as _};
 use skep_telemetry::Component;
+use tokio::sync::watch;
 
+use crate::foreign_pods::ForeignPods;
 use crate::policy::PolicyTables;
 use crate::stale::PodNamespaces;
 
@@ -24,7 +26,11 @@ const PAUSE_FACTOR: u32 = 200;
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 const INTERVAL_MAX: Duration = Duration::from_mins(1);
 
-struct Pods(PodNamespaces, Weak<PolicyTables>);
+struct Pods {
+    namespaces: PodNamespaces,
+    policy: Weak<PolicyTables>,
+    foreign: Arc<ForeignPods>,
+}
 
 /// The tasks of traffic accounting.
 #[derive(Clone)]
@@ -32,15 +38,21 @@ pub(crate) struct Accounting {
     pub(crate) traffic: Arc<Traffic>,
     datapath: Weak<Datapath>,
     pods: PodNamespaces,
+    foreign: Arc<ForeignPods>,
 }
 
 impl TrafficPods for Pods {
     fn netns(&self) -> Vec<PathBuf> {
-        self.0.list()
+        self.namespaces.list()
     }
 
     fn pod_at(&self, address: IpAddr) -> Option<String> {
-        self.1.upgrade()?.pod_at(address)
+        let local = self.foreign.pod_at(address);
+        local.or_else(|| self.policy.upgrade()?.pod_at(address))
+    }
+
+    fn backend_pod(&self, service: &str, address: IpAddr) -> Option<String> {
+        self.foreign.backend_pod(service, address)
     }
 }
 
@@ -51,8 +63,14 @@ impl Accounting {
         datapath: &Arc<Datapath>,
         pods: PodNamespaces,
         names: Weak<PolicyTables>,
+        foreign: Arc<ForeignPods>,
     ) -> Self {
-        let traffic = Arc::new(Traffic::new(node, Box::new(Pods(pods.clone(), names))));
+        let known = Pods {
+            namespaces: pods.clone(),
+            policy: names,
+            foreign: Arc::clone(&foreign),
+        };
+        let traffic = Arc::new(Traffic::new(node, Box::new(known)));
         let weak = Arc::downgrade(&traffic);
         Component::Node.registry().add_source(move |text| {
             if let Some(traffic) = weak.upgrade() {
@@ -63,6 +81,7 @@ impl Accounting {
             traffic,
             datapath: Arc::downgrade(datapath),
             pods,
+            foreign,
         }
     }
 
@@ -83,11 +102,14 @@ impl Accounting {
     }
 
     async fn follow_pods(&self) {
-        // Another CNI plugin's pods come and go without a notification.
-        let PodNamespaces::Own(mut pods) = self.pods.clone() else {
-            return;
-        };
-        while pods.changed().await.is_ok() {
+        match self.pods.clone() {
+            PodNamespaces::Own(pods) => self.note_pods_on(pods).await,
+            PodNamespaces::In(_) => self.note_pods_on(self.foreign.written.subscribe()).await,
+        }
+    }
+
+    async fn note_pods_on<T>(&self, mut changes: watch::Receiver<T>) {
+        while changes.changed().await.is_ok() {
             self.call(Traffic::note_pods).await;
         }
     }

@@ -164,13 +164,8 @@ pub async fn run_network(
 ) -> Result<()> {
     skep_network::validate_node_name(&options.name)?;
     let _lock = Lock::acquire(&options.state_dir)?;
-    let lookups = lookups(
-        &kubelet_options(&options, PathBuf::new()),
-        skep_ingress::Tracer::default(),
-    );
     skep_network::run_addon(
         options.network_options(),
-        lookups,
         preflight::check_kernel_and_user(),
         client,
         stop,

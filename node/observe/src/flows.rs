@@ -306,8 +306,9 @@ fn filter(
     }
 
     if !wanted.pod.is_empty() {
-        let addresses = match (wanted.pod.parse::<IpAddr>(), wanted.pod.split_once('/')) {
-            (Ok(address), _) => vec![address],
+        let listed: Result<Vec<IpAddr>, _> = wanted.pod.split(',').map(str::parse).collect();
+        let addresses = match (listed, wanted.pod.split_once('/')) {
+            (Ok(addresses), _) => addresses,
             (_, Some((namespace, name))) => sources
                 .known()
                 .flat_map(|one| one.pod_addresses(namespace, name))
@@ -355,7 +356,13 @@ type Namespaces = HashMap<u64, Vec<IpAddr>>;
 
 fn find_namespaces(sources: &Sources, runtime: &Handle) -> Namespaces {
     let Some(network) = sources.network.as_ref().and_then(Weak::upgrade) else {
-        return HashMap::new();
+        let datapath = sources.datapath.upgrade();
+        let pods = datapath.and_then(|it| it.inspect().foreign_namespaces().ok());
+        let mut found = Namespaces::new();
+        for (address, cookie) in pods.into_iter().flatten() {
+            found.entry(cookie).or_default().push(address);
+        }
+        return found;
     };
     let attachments = runtime.block_on(network.attachments());
     let paths: Vec<PathBuf> = attachments.iter().map(|one| one.netns.clone()).collect();
@@ -412,6 +419,7 @@ struct Names {
     /// The id of a service port by cluster IP, once one was needed.
     cluster_ips: Scan<HashMap<IpAddr, u32>>,
     pods: HashMap<IpAddr, Option<String>>,
+    backends: HashMap<(u32, IpAddr), Option<String>>,
     netns: Namespaces,
 }
 
@@ -477,6 +485,7 @@ impl Reader {
     fn refresh(&mut self, datapath: &Datapath, kernel: &Inspector) {
         self.decoder.names.services = HashMap::new();
         self.decoder.names.pods = HashMap::new();
+        self.decoder.names.backends = HashMap::new();
         self.decoder.names.cluster_ips.expire(Instant::now());
         self.refreshed = Instant::now();
 
@@ -596,20 +605,24 @@ impl Decoder {
         };
 
         let domain = source.and_then(|source| kernel.resolved_name(source, destination).ok()?);
+        let service = match event.reason {
+            // No frontend has matched, so only the address identifies the Service.
+            skep_abi::REASON_UNKNOWN_PORT => self.names.service_at(kernel, destination),
+            _ => self.names.service(kernel, event.service),
+        };
+        let mut to = end(&mut self.names, Some(destination), event.dst_port.get());
+        to.domain = domain;
+        if let Some(service) = service.as_ref().filter(|_| to.pod.is_none()) {
+            to.pod = self.names.backend(&self.sources, event, service);
+        }
+
         v1::FlowEvent {
             time: timestamp(event.time_ns),
             node: Some(self.sources.node.clone()),
             protocol: Some(protocol(event.proto)),
             source: Some(end(&mut self.names, source, event.src_port.get())),
-            destination: Some(v1::FlowEnd {
-                domain,
-                ..end(&mut self.names, Some(destination), event.dst_port.get())
-            }),
-            service: match event.reason {
-                // No frontend has matched, so only the address identifies the Service.
-                skep_abi::REASON_UNKNOWN_PORT => self.names.service_at(kernel, destination),
-                _ => self.names.service(kernel, event.service),
-            },
+            destination: Some(to),
+            service,
             verdict: VERDICTS
                 .iter()
                 .find(|(bit, _)| *bit == event.verdict)
@@ -670,6 +683,17 @@ impl Names {
         let id = *self.cluster_ips.get(read).get(&address)?;
         let port = self.service(kernel, id)?;
         Some(port.split(':').next()?.to_owned())
+    }
+
+    fn backend(&mut self, sources: &Sources, event: &FlowEvent, service: &str) -> Option<String> {
+        let address = event.dst.into();
+        let find = || {
+            sources
+                .known()
+                .find_map(|it| it.backend_pod(service, address))
+        };
+        let key = (event.service, address);
+        self.backends.entry(key).or_insert_with(find).clone()
     }
 
     fn pod(&mut self, kernel: &Inspector, sources: &Sources, address: IpAddr) -> Option<String> {

@@ -12,10 +12,9 @@ use futures::future::BoxFuture;
 use hickory_proto::op::{Edns, Message, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 use nix::sched::{CloneFlags, setns};
-use skep_cni::Network;
 use skep_httproute::{Trace, TraceRequest};
 use skep_inspect::Resolution;
-use skep_resolvconf::NodeDns;
+use skep_resolvconf::{NodeDns, ResolvConf};
 use tokio::sync::{Semaphore, watch};
 use tonic::Status;
 
@@ -43,6 +42,22 @@ pub struct Lookups {
     pub route: TraceRoute,
 }
 
+impl Lookups {
+    /// For a daemon under another kubelet, whose cluster DNS settings the client must add. Its pod
+    /// has the node's `resolv.conf`, and there is no ingress proxy.
+    #[must_use]
+    pub fn of_other_kubelet() -> Self {
+        let host = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+        Self {
+            dns: NodeDns {
+                host: ResolvConf::parse(&host),
+                ..NodeDns::default()
+            },
+            route: Box::new(|_| Box::pin(std::future::ready(Ok(None)))),
+        }
+    }
+}
+
 /// Empty until the node has reached the API server.
 #[derive(Clone, Default)]
 pub(crate) struct SharedLookups(watch::Sender<Option<Arc<Lookups>>>);
@@ -52,21 +67,13 @@ impl SharedLookups {
         self.0.send_replace(Some(Arc::new(lookups)));
     }
 
-    /// Answers the nouns `resolver`, `resolve` and `http-route`.
-    pub(crate) async fn get(
-        &self,
-        noun: &str,
-        query: &Query,
-        network: Option<Arc<Network>>,
-    ) -> Result<String, Status> {
-        let lookups = self
-            .0
-            .borrow()
-            .clone()
-            .ok_or_else(|| Status::unimplemented("this daemon runs no pods"))?;
+    /// Answers the nouns `resolver` and `http-route`.
+    pub(crate) async fn get(&self, noun: &str, query: &Query) -> Result<String, Status> {
+        let lookups = self.0.borrow().clone();
+        let starting = || Status::unavailable("the node has not reached the API server yet");
+        let lookups = lookups.ok_or_else(starting)?;
         let text = match noun {
             "resolver" => json(&lookups.dns),
-            "resolve" => json(&resolve(query, network).await?),
             _ => {
                 let port = field(query, "port")?;
                 let client = field(query, "client")?;
@@ -86,24 +93,15 @@ fn field<T: FromStr>(query: &Query, name: &str) -> Result<T, Status> {
     value.ok_or_else(|| Status::invalid_argument(format!("{name} is missing or invalid")))
 }
 
-/// Asks `server` for `name`. If `client` is a local pod, the queries come from its network
+/// Asks `server` for `name`. If the client is a local pod, the queries come from its network
 /// namespace, so that its policies apply, and those with domain names learn the addresses.
-async fn resolve(query: &Query, network: Option<Arc<Network>>) -> Result<Resolution, Status> {
+pub(crate) async fn resolve(query: &Query, netns: Option<PathBuf>) -> Result<Resolution, Status> {
     let server: IpAddr = field(query, "server")?;
     let name: String = field(query, "name")?;
-    let client: String = field(query, "client")?;
     // A search domain may make the name too long.
     let Ok(name) = Name::from_ascii(format!("{name}.")) else {
         return Ok(Resolution::default());
     };
-
-    let mut netns: Option<PathBuf> = None;
-    if let Some(network) = network {
-        let mut pods = network.attachments().await.into_iter();
-        netns = pods
-            .find(|pod| format!("{}/{}", pod.pod_namespace, pod.pod_name) == client)
-            .map(|pod| pod.netns);
-    }
 
     let permit = RESOLUTIONS
         .try_acquire()

@@ -52,7 +52,7 @@ pub fn get(
                 .collect::<Vec<_>>(),
         ),
         "ct" | "nat" => crate::connections::list(kernel, query, noun == "nat")?,
-        "drops" => json(&read::drops(read::status(kernel)?)),
+        "drops" => json(&drops(kernel)?),
         "service-stats" => json(&read::service_stats(kernel, None)?),
         "affinity" => json(
             &kernel
@@ -84,16 +84,43 @@ pub fn get(
         }
         "map-dump" => json(&MapCopies::of(kernel)?),
         "prog-stats" => {
-            let asked = query
-                .get("interval_ms")
-                .and_then(|text| text.parse().ok())
-                .map(Duration::from_millis);
-            let rows = kernel
-                .sample_programs(asked.unwrap_or(SAMPLE_INTERVAL).min(SAMPLE_INTERVAL_MAX))?;
+            let rows = kernel.sample_programs(sample_interval(query))?;
             json(&program_rows(rows, with_ifnames))
         }
+        "mode" => json(&mode(kernel)?),
         _ => None,
     })
+}
+
+/// How long `prog-stats` counts.
+pub(crate) fn sample_interval(query: &Query) -> Duration {
+    let asked = query.get("interval_ms").and_then(|text| text.parse().ok());
+    asked
+        .map_or(SAMPLE_INTERVAL, Duration::from_millis)
+        .min(SAMPLE_INTERVAL_MAX)
+}
+
+fn mode(kernel: &Inspector) -> Result<v1::Mode, Error> {
+    let flags = kernel.config()?.flags;
+    let has_pod_network = !flags.contains(ConfigFlags::FOREIGN);
+    Ok(v1::Mode {
+        has_pod_network,
+        has_policy: has_pod_network || flags.contains(ConfigFlags::CHAINED),
+        has_services: !flags.contains(ConfigFlags::DETACHED),
+    })
+}
+
+fn drops(kernel: &Inspector) -> Result<Vec<v1::Counter>, Error> {
+    let mut rows = read::drops(read::status(kernel)?);
+    // A zero for a reason that no program checks would say that nothing drops for it.
+    let mode = mode(kernel)?;
+    let is_checked = |name: &str| match name {
+        "no_backend" => true,
+        _ if name.ends_with("_policy") => mode.has_policy,
+        _ => mode.has_policy || mode.has_services,
+    };
+    rows.retain(|it| it.packets != 0 || !it.unavailable.is_empty() || is_checked(&it.name));
+    Ok(rows)
 }
 
 pub(crate) fn json<T: Serialize>(value: &T) -> Option<String> {

@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 use crate::explain::{ExplainError, explain};
 use crate::flows::{FlowCounts, FlowWatchers, Sources};
-use crate::lookup::{Lookups, SharedLookups};
+use crate::lookup::{Lookups, SharedLookups, resolve};
 use crate::nouns::{self, Query, json};
 use crate::status::{blocking, failed};
 use crate::timing::Timing;
@@ -244,7 +244,12 @@ impl InspectService {
     /// Counters and sizes, including those that only the daemon knows.
     pub(crate) async fn status(&self) -> Result<v1::Status, Status> {
         let tables = self.read(read::status).await?;
+        let datapath = self.datapath()?;
+        let observer = (datapath.phase() == Phase::Observing).then(|| v1::Observer {
+            limitation: datapath.observer_limitation(),
+        });
         Ok(v1::Status {
+            observer,
             node: self.node.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: self.started.elapsed().as_secs_f64(),
@@ -310,6 +315,27 @@ impl InspectService {
             .ok_or_else(|| Status::unimplemented("this daemon does not manage the pod network"))?
             .attachments()
             .await)
+    }
+
+    /// The network namespace of a local pod, which is `namespace/name`.
+    async fn netns_of(&self, pod: String) -> Result<Option<PathBuf>, Status> {
+        let Some(find) = self.foreign_pods.clone() else {
+            let mut all = self.attachments().await?.into_iter();
+            let found = all.find(|it| format!("{}/{}", it.pod_namespace, it.pod_name) == pod);
+            return Ok(found.map(|it| it.netns));
+        };
+
+        let this = self.clone();
+        let is_wanted =
+            move |(address, _): &(IpAddr, _)| this.pod_at(*address).as_ref() == Some(&pod);
+        blocking(move || find().into_iter().find(is_wanted).map(|(_, netns)| netns)).await
+    }
+
+    /// The attached programs, including those that end with the daemon.
+    async fn programs(&self, interval: Option<Duration>) -> Result<Vec<v1::Program>, Status> {
+        let datapath = self.datapath()?;
+        let rows = self.read(move |_| datapath.all_programs(interval)).await?;
+        Ok(read::program_rows(rows, true))
     }
 
     /// The pod that has an address on any node. Blocks.
@@ -484,6 +510,8 @@ impl InspectService {
             }
             "activity" => json(&self.activity(query.get("service"))),
             "paths" => json(&self.paths()),
+            "prog" => json(&self.programs(None).await?),
+            "prog-stats" => json(&self.programs(Some(nouns::sample_interval(&query))).await?),
             "route" => json(&self.routes().await?),
             "bgp" => json(&Vec::from_iter(
                 self.bgp.iter().flat_map(|bgp| bgp.sessions()),
@@ -502,9 +530,10 @@ impl InspectService {
                 };
                 json(&self.explain(request, false).await?)
             }
-            "resolver" | "resolve" | "http-route" => {
-                let network = self.network.as_ref().and_then(Weak::upgrade);
-                return self.lookups.get(noun, &query, network).await;
+            "resolver" | "http-route" => return self.lookups.get(noun, &query).await,
+            "resolve" => {
+                let client = query.get("client").cloned().unwrap_or_default();
+                json(&resolve(&query, self.netns_of(client).await?).await?)
             }
             _ => {
                 return match crate::dns::verb(noun, &query) {
@@ -544,7 +573,7 @@ impl InspectService {
         let datapath = self.datapath()?;
         if datapath.phase() == Phase::Observing {
             return Err(Status::failed_precondition(
-                "kube-proxy serves this node, so Skep's programs decide nothing: use skep net check",
+                "kube-proxy serves this node, so Skep's programs decide nothing: use skep net check and flows",
             ));
         }
         let verifiers = self.verifiers.clone();
@@ -566,6 +595,10 @@ impl InspectService {
             context.netns = addresses.collect();
         }
 
+        if foreign_pods.is_some() {
+            let this = self.clone();
+            context.pod_at = Some(Box::new(move |address| this.pod_at(address)));
+        }
         context.policies = Some(Box::new(self.policies_of()));
         let find_pod = move |namespace: &str, name: &str| -> Vec<IpAddr> {
             let known = verifiers.iter().filter_map(Weak::upgrade);

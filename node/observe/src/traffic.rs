@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-use skep_abi::{Ip, TrafficKey};
+use skep_abi::{ConfigFlags, Ip, TrafficKey};
 use skep_bpf::{Error, Inspector, MeteredConnection, TrafficMeter};
 use skep_inspect::{TrafficRow, Usage};
 use skep_netmodel::workload;
@@ -40,6 +40,8 @@ pub trait TrafficPods: Send + Sync {
     fn netns(&self) -> Vec<PathBuf>;
     /// The pod of any node that has an address, as `namespace/name`.
     fn pod_at(&self, address: IpAddr) -> Option<String>;
+    /// As [`crate::Verify::backend_pod`].
+    fn backend_pod(&self, service: &str, address: IpAddr) -> Option<String>;
 }
 
 /// A node's totals since its daemon started. Methods that take the kernel block.
@@ -96,7 +98,9 @@ impl Traffic {
     /// # Errors
     /// A map cannot be read.
     pub fn note_pods(&self, kernel: &Inspector) -> Result<(), Error> {
-        self.reader.lock().note_pods(kernel, Instant::now())
+        self.reader
+            .lock()
+            .note_pods(kernel, &*self.pods, Instant::now())
     }
 
     /// Brings the totals up to date, unless they are recent. Returns how long reading has taken.
@@ -114,7 +118,7 @@ impl Traffic {
             return Ok(duration);
         }
 
-        reader.note_pods(kernel, now)?;
+        reader.note_pods(kernel, &*self.pods, now)?;
         let mut reading = reader.meter.read(kernel, &self.pods.netns(), now)?;
         let mut usages = HashMap::<TrafficKey, Usage>::new();
         for (key, bytes) in reading.added {
@@ -278,7 +282,16 @@ impl Traffic {
             return Ok(None);
         }
 
-        let (server, server_node) = self.locate(kernel, reader, key.server)?;
+        let service = kernel.service_port_name(key.service)?;
+        let (mut server, server_node) = self.locate(kernel, reader, key.server)?;
+        // Beside another CNI plugin, a node cannot tell the pods of other nodes from other hosts.
+        let is_foreign = kernel.config()?.flags.contains(ConfigFlags::FOREIGN);
+        let nowhere = if is_foreign { UNKNOWN } else { OUTSIDE };
+        if server_node.is_none() && is_foreign {
+            let backend = self.pods.backend_pod(&service, key.server.into());
+            server = backend.unwrap_or_else(|| UNKNOWN.to_owned());
+        }
+
         let zone = |node: &str| {
             self.zones()
                 .get(node)
@@ -292,11 +305,11 @@ impl Traffic {
             from,
             server_node
                 .as_deref()
-                .map_or_else(|| OUTSIDE.to_owned(), zone),
+                .map_or_else(|| nowhere.to_owned(), zone),
         ];
         Ok(Some(Labels {
             ends: [client, server],
-            service: kernel.service_port_name(key.service)?,
+            service,
             zones,
         }))
     }
@@ -339,14 +352,28 @@ impl Traffic {
 }
 
 impl Reader {
-    fn note_pods(&mut self, kernel: &Inspector, now: Instant) -> Result<(), Error> {
+    fn note_pods(
+        &mut self,
+        kernel: &Inspector,
+        pods: &dyn TrafficPods,
+        now: Instant,
+    ) -> Result<(), Error> {
         let host = (
             Ip::of_cookie(kernel.config()?.netns_cookie),
             NODE.to_owned(),
         );
+        let foreign = kernel.foreign_namespaces()?.into_iter();
+        let foreign = foreign.filter_map(|(address, cookie)| {
+            let name = pods.pod_at(address)?;
+            Some([
+                (address.into(), name.clone()),
+                (Ip::of_cookie(cookie), name),
+            ])
+        });
         let clients = kernel
             .local_clients()?
             .into_iter()
+            .chain(foreign.flatten())
             .chain([host])
             .filter(|(_, name)| !name.is_empty());
         self.names

@@ -21,6 +21,12 @@ pub trait Verify: Send + Sync {
         None
     }
 
+    /// The pod behind a backend of a Service port, which is `namespace/name:port`. Unlike
+    /// [`Verify::pod_at`], this may be a pod in the host network.
+    fn backend_pod(&self, _service: &str, _address: IpAddr) -> Option<String> {
+        None
+    }
+
     /// Rewrites the desired state, regardless of the kernel's state.
     ///
     /// # Errors

@@ -16,7 +16,7 @@ struct Need {
     in_ci: bool,
 }
 
-const NEEDS: [Need; 10] = [
+const NEEDS: [Need; 11] = [
     Need {
         what: "root",
         tests: "package(skep-e2e) | package(skep-netns) | package(skep-lab) | test(generated_objects_disturb_nobody) \
@@ -32,6 +32,12 @@ const NEEDS: [Need; 10] = [
         what: "root and a kernel with project quotas",
         tests: "test(a_volume_cannot_become_larger_than_its_quota)",
         is_met: has_quotas,
+        in_ci: false,
+    },
+    Need {
+        what: "a cluster of tests/upstream/observe.sh",
+        tests: "test(faults_are_found_beside_kube_proxy)",
+        is_met: || std::env::var_os("SKEP_UPSTREAM").is_some(),
         in_ci: false,
     },
     Need {

@@ -10,7 +10,7 @@ use kube::Client;
 use kube::api::{Api, ListParams};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use skep_inspect::v1;
-use skep_netcheck::{Cluster, Finding, Kind, Severity};
+use skep_netcheck::{Cluster, Finding, Kind, Platform, Severity};
 use tokio::sync::Mutex;
 
 use crate::name::is_name;
@@ -112,7 +112,8 @@ pub(crate) async fn run(cx: &Context, args: &CheckArgs) -> Result<ExitCode> {
 
     let referenced = lister.cluster.lock().await.referenced();
     failures.extend(lister.list(&referenced).await);
-    let cluster = lister.cluster.into_inner();
+    let mut cluster = lister.cluster.into_inner();
+    cluster.platform = platform(&client).await?;
     let mut findings = cluster.check(jiff::Timestamp::now());
     findings.retain(|finding| finding.is_prominent() || args.notes || target.is_some());
 
@@ -269,6 +270,25 @@ impl<'a> Lister<'a> {
         }
         bail!("more than {LIST_PAGES_MAX} pages: check one namespace with -n")
     }
+}
+
+/// Any authenticated user may read the version and the list of resources.
+async fn platform(client: &Client) -> Result<Platform> {
+    let version = answered(client.apiserver_version()).await;
+    if version
+        .context("get the API server's version")?
+        .git_version
+        .contains("+skep")
+    {
+        return Ok(Platform::Skep);
+    }
+    let own = answered(client.list_api_group_resources("skep.io/v1alpha1")).await;
+    let mut kinds = own.into_iter().flat_map(|list| list.resources);
+    Ok(if kinds.any(|it| it.kind == "LoadBalancerIPPool") {
+        Platform::Network
+    } else {
+        Platform::Other
+    })
 }
 
 fn service_name(cx: &Context, text: &str) -> Result<(String, String)> {

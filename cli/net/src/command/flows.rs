@@ -4,6 +4,8 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
+use k8s_openapi::api::core::v1::Pod;
+use kube::{Api, Client};
 use skep_inspect::v1;
 
 use crate::output::filter::Filter;
@@ -11,7 +13,10 @@ use crate::output::printer::Printer;
 use crate::query::context::Context;
 use crate::query::duplicates::{Duplicates, join_history};
 use crate::query::flows::Merged;
+use crate::query::pod_names::PodNames;
+use crate::query::selection::own_addresses;
 use crate::table::flow::line;
+use crate::transport::api::answered;
 use crate::transport::flows::{Batches, history};
 use crate::transport::source::Source;
 
@@ -49,16 +54,24 @@ pub(crate) struct FlowsArgs {
 /// No node answers, or all have stopped.
 pub(crate) async fn run(cx: &Context, args: &FlowsArgs) -> Result<ExitCode> {
     let out = &cx.out;
-    let wanted = v1::WatchFlowsRequest {
+    let mut wanted = v1::WatchFlowsRequest {
         since_s: args.since.unwrap_or(0),
         ..out.flows(&requested_verdicts(args))
     };
 
+    // The chart's daemons may know no pods of other nodes.
+    let mut names = PodNames::default();
+    if cx.uses_chart().await? {
+        let client = cx.client()?;
+        if let Some((namespace, name)) = wanted.pod.split_once('/') {
+            wanted.pod = addresses_of(&client, namespace, name).await?;
+        }
+        names = PodNames::watch(&client).await;
+    }
+
     let watch = async |source: &Source| {
-        anyhow::Ok(selected(
-            source.watch_flows(wanted.clone()).await?,
-            out.filter(),
-        ))
+        let batches = source.watch_flows(wanted.clone()).await?;
+        anyhow::Ok(selected(named(batches, names.clone()), out.filter()))
     };
 
     if args.since.is_some() {
@@ -92,6 +105,25 @@ fn requested_verdicts(args: &FlowsArgs) -> Vec<String> {
         verdicts.extend(failures);
     }
     verdicts
+}
+
+/// The addresses of a pod, separated by commas.
+async fn addresses_of(client: &Client, namespace: &str, name: &str) -> Result<String> {
+    let pod = answered(Api::<Pod>::namespaced(client.clone(), namespace).get_opt(name)).await?;
+    let addresses = Vec::from_iter(pod.iter().flat_map(own_addresses));
+    ensure!(
+        !addresses.is_empty(),
+        "there is no pod {namespace}/{name} with an address of its own"
+    );
+    Ok(addresses.join(","))
+}
+
+fn named(batches: Batches, names: PodNames) -> Batches {
+    let complete = move |mut events: Vec<v1::FlowEvent>| {
+        events.iter_mut().for_each(|event| names.complete(event));
+        events
+    };
+    batches.map_ok(complete).boxed()
 }
 
 /// Applies the filters that nodes do not evaluate.

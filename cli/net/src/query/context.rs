@@ -319,6 +319,11 @@ impl Context {
         )))
     }
 
+    /// Whether the nodes are reached through the API server, and are daemons of the chart.
+    pub(crate) async fn uses_chart(&self) -> Result<bool> {
+        Ok(self.is_remote() && !self.chart.nodes(&self.client()?).await?.is_empty())
+    }
+
     /// The nodes of the cluster, by name.
     pub(crate) async fn all_nodes(&self) -> Result<Vec<(String, Source)>> {
         if self.is_archive() && self.selector().is_none() {

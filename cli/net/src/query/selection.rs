@@ -154,21 +154,7 @@ impl Context {
     }
 
     async fn select_pods(&self, pods: &[Pod], subject: Subject) -> Result<Selection> {
-        // The address of a finished pod may be reused, and that of a host-network pod is its
-        // node's.
-        let has_address = |pod: &&Pod| {
-            !has_finished(pod)
-                && pod
-                    .spec
-                    .as_ref()
-                    .is_none_or(|spec| spec.host_network != Some(true))
-        };
-
-        let addresses = pods
-            .iter()
-            .filter(has_address)
-            .filter_map(|pod| pod.status.as_ref()?.pod_ips.as_ref());
-        let mut names: HashSet<String> = addresses.flatten().map(|one| one.ip.clone()).collect();
+        let mut names: HashSet<String> = pods.iter().flat_map(own_addresses).collect();
         if subject == Subject::Identities {
             let labels = self.each(async |source| {
                 let all = source
@@ -211,7 +197,17 @@ impl Context {
     }
 }
 
-fn full_name(object: &impl ResourceExt) -> String {
+/// None for a finished pod, whose address may be reused, and for one in the host network.
+pub(crate) fn own_addresses(pod: &Pod) -> impl Iterator<Item = String> {
+    let is_in_host = pod.spec.as_ref().and_then(|it| it.host_network) == Some(true);
+    let status = pod.status.iter();
+    let listed = status.filter(move |_| !is_in_host && !has_finished(pod));
+    listed
+        .flat_map(|it| it.pod_ips.iter().flatten())
+        .map(|it| it.ip.clone())
+}
+
+pub(super) fn full_name(object: &impl ResourceExt) -> String {
     format!(
         "{}/{}",
         object.namespace().unwrap_or_default(),

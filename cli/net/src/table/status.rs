@@ -55,7 +55,40 @@ pub(crate) fn statuses(rows: &[v1::Status]) -> Text {
         ],
         rows.iter().map(row),
     );
-    Text::Plain(format!("{}\n{}", nodes.render(false), paths(rows)))
+    Text::Plain(format!(
+        "{}\n{}{}",
+        nodes.render(false),
+        observers(rows),
+        paths(rows)
+    ))
+}
+
+/// Which of the nodes only observe.
+fn observers(rows: &[v1::Status]) -> String {
+    let observers = Vec::from_iter(
+        rows.iter()
+            .filter_map(|it| Some((&it.node, it.observer.as_ref()?))),
+    );
+    if observers.is_empty() {
+        return String::new();
+    }
+
+    let mut out = format!(
+        "kube-proxy serves {} of {} nodes, where Skep observes\n",
+        observers.len(),
+        rows.len()
+    );
+    for (node, observer) in observers {
+        out.extend(limitation(observer).map(|it| format!("{}: {it}\n", printable(node))));
+    }
+    out
+}
+
+fn limitation(observer: &v1::Observer) -> Option<String> {
+    let cause = printable(observer.limitation.as_ref()?);
+    Some(format!(
+        "flows lack backends, UDP and outside clients: {cause}"
+    ))
 }
 
 pub(crate) fn status(status: &v1::Status) -> Text {
@@ -73,6 +106,10 @@ pub(crate) fn status(status: &v1::Status) -> Text {
         "Services {}, endpoints {}",
         status.services, status.endpoints
     );
+    if let Some(observer) = &status.observer {
+        let _ = writeln!(out, "kube-proxy serves this node, and Skep observes");
+        out.extend(limitation(observer).map(|it| it + "\n"));
+    }
     if let Some(one) = status.programming.as_ref().filter(|one| one.count > 0) {
         let _ = writeln!(
             out,

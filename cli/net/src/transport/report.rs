@@ -36,8 +36,8 @@ pub(crate) async fn send<T: DeserializeOwned>(
                 .any(|text| status.message.contains(text)) =>
             {
                 anyhow!(
-                    "the API server has no network stream: this command requires a Skep server \
-                     newer than 0.2"
+                    "this command requires a Skep server newer than 0.2, and does not work with \
+                     the chart"
                 )
             }
             kube::Error::Api(status) => anyhow!(status.message),

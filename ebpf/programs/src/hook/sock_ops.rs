@@ -20,9 +20,10 @@ use crate::kernel::coarse_ns;
 use crate::maps::{SOCK_ORIGIN, is_on};
 use crate::observe::event::report;
 use crate::observe::history::keep_event;
+use crate::observe::netfilter::keep_connection;
 use crate::observe::stats::{ESTABLISHED, RETRANSMITS, add_stat};
 use crate::table::activity::note_probe;
-use crate::table::address::{is_pod_ip, remote_flags};
+use crate::table::address::{foreign_pod_netns, is_pod_ip, remote_flags};
 use crate::table::backend::{answered, attempted, count_connection};
 use crate::table::service::service_at;
 use crate::table::session::count_socket;
@@ -116,7 +117,8 @@ fn establish(ctx: &mut SockOpsContext) {
         }
         add_stat(service, ESTABLISHED, latency_us);
     }
-    if is_on(ConfigFlags::WATCHED) {
+    // Another CNI's pods have no program at their interface that keeps their flows.
+    if is_on(ConfigFlags::WATCHED | ConfigFlags::FOREIGN) {
         let event = FlowEvent {
             service,
             latency_us,
@@ -124,7 +126,13 @@ fn establish(ctx: &mut SockOpsContext) {
             verdict: FlowVerdict::FORWARDED,
             ..FlowEvent::default()
         };
-        report(&mut with_ends(ctx, event));
+        let event = &mut with_ends(ctx, event);
+        if is_on(ConfigFlags::FOREIGN) && !event.dst.is_loopback() {
+            keep_connection(event);
+        }
+        if is_on(ConfigFlags::WATCHED) {
+            report(event);
+        }
     }
     set_callbacks(ctx, follows_state || is_on(ConfigFlags::METERED));
 }
@@ -166,7 +174,7 @@ fn end(ctx: &mut SockOpsContext) {
 
 /// Moves the bytes of a closed socket to `TRAFFIC`.
 #[inline(always)]
-fn settle_socket(ctx: &mut SockOpsContext) {
+pub(super) fn settle_socket(ctx: &mut SockOpsContext) {
     let ops = ctx.ops;
     // SAFETY: the context is valid for the whole program.
     if unsafe { (*ops).data_segs_in | (*ops).data_segs_out } == 0 || !is_on(ConfigFlags::METERED) {
@@ -177,14 +185,17 @@ fn settle_socket(ctx: &mut SockOpsContext) {
         let bytes = TrafficBytes::of_socket((*ops).bytes_acked, (*ops).bytes_received);
         (bytes, (*ops).remote_port >> 16)
     };
-    let service = stored(ctx, 0).map_or(0, |origin| origin.service);
     let (source, server) = ends(ops);
     let mut key = TrafficKey {
         client: client(ops),
         server,
-        service,
+        service: 0,
     };
-    if service == 0 {
+    if let Some(origin) = stored(ctx, 0).filter(|origin| origin.service != 0) {
+        // If kube-proxy translates the connection, the socket's peer is the Service.
+        key.server = origin.backend;
+        key.service = origin.service;
+    } else {
         let place = remote_flags(&key.server);
         // A connection whose packets are translated is counted in the connection table.
         if !place.contains(RemoteFlags::PODS)
@@ -193,7 +204,9 @@ fn settle_socket(ctx: &mut SockOpsContext) {
         {
             return;
         }
-        if !place.intersects(RemoteFlags::PODS | RemoteFlags::NODE) {
+        if !place.intersects(RemoteFlags::PODS | RemoteFlags::NODE)
+            && foreign_pod_netns(&key.server) == 0
+        {
             key.server = Ip::NONE;
         }
     }
@@ -225,7 +238,7 @@ const fn is_counted(origin: &SockOrigin) -> bool {
 /// RTT sample, so no clock is read. With one, it is at least a second, and the coarse clock is
 /// enough. Never 0, which means unknown.
 #[inline(always)]
-fn latency(ctx: &SockOpsContext, origin: &SockOrigin) -> u32 {
+pub(super) fn latency(ctx: &SockOpsContext, origin: &SockOrigin) -> u32 {
     // SAFETY: the context is valid for the whole program.
     let (repeated, srtt_us) = unsafe { ((*ctx.ops).total_retrans != 0, (*ctx.ops).srtt_us) };
     let latency_us = if repeated || srtt_us == 0 {
@@ -260,7 +273,9 @@ fn fail(ctx: &mut SockOpsContext) {
         ..FlowEvent::default()
     };
     let event = &mut with_ends(ctx, event);
-    if service != 0 || (is_answered && is_pod_ip(&event.dst)) {
+    // Another CNI's pods are not known by their addresses.
+    let may_be_pod = || is_pod_ip(&event.dst) || is_on(ConfigFlags::FOREIGN);
+    if service != 0 || (is_answered && may_be_pod() && !event.dst.is_loopback()) {
         keep_event(event, &event.src, coarse_ns());
     }
     if is_on(ConfigFlags::WATCHED) {
@@ -270,7 +285,7 @@ fn fail(ctx: &mut SockOpsContext) {
 
 /// Fills in both ends of a connection's event.
 #[inline(always)]
-fn with_ends(ctx: &SockOpsContext, event: FlowEvent) -> FlowEvent {
+pub(super) fn with_ends(ctx: &SockOpsContext, event: FlowEvent) -> FlowEvent {
     let (src, dst) = ends(ctx.ops);
     // SAFETY: the context is valid for the whole program. The kernel has the remote port in network
     // order in the high half of the word, and the local one in host order.
@@ -305,7 +320,7 @@ fn ends(ops: *mut bpf_sock_ops) -> (Ip, Ip) {
 
 /// The storage of the socket.
 #[inline(always)]
-fn stored(ctx: &mut SockOpsContext, flags: u32) -> Option<&mut SockOrigin> {
+pub(super) fn stored(ctx: &mut SockOpsContext, flags: u32) -> Option<&mut SockOrigin> {
     let storage = (&raw const SOCK_ORIGIN).cast_mut().cast();
     // SAFETY: the context is valid for the whole program, and so is its socket. The kernel frees
     // the storage only after this program has ended, and it calls programs for a socket one at a

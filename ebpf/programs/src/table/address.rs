@@ -10,8 +10,8 @@ use skep_logic::Packet as _;
 
 use crate::kernel::frame::Frame;
 use crate::maps::{
-    EGRESS, ENDPOINTS, INTERFACES, IPCACHE, NODE_ADDRS, POD_VETHS, SealedMap as _, XDP_DEVICES,
-    config, is_on,
+    EGRESS, ENDPOINTS, FOREIGN_PODS, INTERFACES, IPCACHE, NODE_ADDRS, POD_VETHS, SealedMap as _,
+    XDP_DEVICES, config, is_on,
 };
 
 /// Finds the local pod that has an address. Without one, `pod` has no interface and no flags.
@@ -42,6 +42,13 @@ pub const fn clear_endpoint(pod: &mut Endpoint) {
     pod.ifindex = 0;
     pod.flags = EndpointFlags::empty();
     pod.netns = 0;
+}
+
+/// The cookie of the network namespace of another CNI's local pod; 0 if none has the address.
+#[global]
+pub fn foreign_pod_netns(addr: &Ip) -> u64 {
+    // SAFETY: the word is read at once. That of a reused element only falsifies a report.
+    FOREIGN_PODS.get_ptr(*addr).map_or(0, |it| unsafe { *it })
 }
 
 /// Whether an address is the node's own.

@@ -9,7 +9,7 @@ use skep_abi::{
 };
 
 use crate::maps::{RECENT_RATES, seed};
-use crate::table::address::remote_flags;
+use crate::table::address::{foreign_pod_netns, remote_flags};
 use crate::table::policy::has_identity;
 
 /// New entries of the history in a minute, by pod or node.
@@ -107,6 +107,7 @@ pub fn is_known_sender(addr: &Ip, netns: u64) -> bool {
     netns != 0
         || remote_flags(addr).intersects(RemoteFlags::PODS | RemoteFlags::NODE)
         || has_identity(addr)
+        || foreign_pod_netns(addr) != 0
 }
 
 /// A pod or a node as an owner.

@@ -194,11 +194,23 @@ pub fn is_frontend(tuple: &Tuple, scratch: &mut Query) -> bool {
 /// The Service that has a frontend at a destination, whether or not the client may use it. For
 /// programs without a context.
 #[inline(always)]
-pub fn service_at(addr: &Ip, port: Be16, proto: u8, client: Client) -> Option<u32> {
-    u32::try_from(find_service(addr, port.to_ne(), proto.into(), client)).ok()
+pub fn service_at(addr: &Ip, port: Be16, proto: u8, client: Client) -> Option<FoundService> {
+    let found = u64::try_from(find_service(addr, port.to_ne(), proto.into(), client)).ok()?;
+    Some(FoundService {
+        id: found as u32,
+        has_backend: found >> u32::BITS != 0,
+    })
 }
 
-/// Returns -1 if there is none.
+/// The result of [`service_at`].
+#[derive(Clone, Copy)]
+pub struct FoundService {
+    pub id: u32,
+    /// Whether it has a backend for the client.
+    pub has_backend: bool,
+}
+
+/// Returns a packed [`FoundService`], or -1.
 #[global]
 fn find_service(addr: &Ip, port: u32, proto: u32, client: Client) -> i64 {
     let key = SvcKey {
@@ -209,11 +221,11 @@ fn find_service(addr: &Ip, port: u32, proto: u32, client: Client) -> i64 {
     };
     // As one variable, the two need no padding on the stack.
     let (key, frontend) = &mut (key, Svc::default());
-    if find(&Services, client, key, frontend) {
-        frontend.service.into()
-    } else {
-        -1
+    if !find(&Services, client, key, frontend) {
+        return -1;
     }
+    let has_backend = frontend.active | frontend.terminating != 0;
+    i64::from(has_backend) << u32::BITS | i64::from(frontend.service)
 }
 
 #[global]

@@ -175,7 +175,7 @@ impl Datapath {
         if state.tracer.take().is_some() {
             state.tracer = trace_drops(&self.pins, &state.programs)?;
         }
-        Ok(())
+        self.sync_observer(state)
     }
 
     /// The maps that must and can grow for `room`.

@@ -114,7 +114,7 @@ impl Datapath {
             attach_points.attach(&pins, &state.programs)?;
         }
 
-        Ok(Self {
+        let datapath = Self {
             pins,
             attach_points,
             sizes: options.sizes,
@@ -126,7 +126,9 @@ impl Datapath {
             reports: Reports::default(),
             has_debug_reader: Arc::default(),
             _lock: lock,
-        })
+        };
+        datapath.sync_observer(&mut datapath.state())?;
+        Ok(datapath)
     }
 
     /// Marks a set of tables as complete. After the last, all programs are replaced and use the new

@@ -6,6 +6,7 @@ use skep_tables::Difference;
 
 use crate::error::Error;
 use crate::loader::attach;
+use crate::loader::load::SOCKET_OBSERVER;
 
 use crate::datapath::Datapath;
 
@@ -23,7 +24,9 @@ impl Datapath {
     /// # Errors
     /// The kernel does not list its programs.
     pub fn other_programs(&self) -> Result<Vec<String>, Error> {
-        self.inspect().other_programs(&self.attach_points.cgroup)
+        let mut found = self.inspect().other_programs(&self.attach_points.cgroup)?;
+        found.retain(|it| it.split(' ').next() != Some(SOCKET_OBSERVER));
+        Ok(found)
     }
 
     /// Reattaches every missing program.

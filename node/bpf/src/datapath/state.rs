@@ -20,6 +20,7 @@ use crate::kernel::pin::Pins;
 use crate::kernel::sys;
 use crate::loader::load::Programs;
 use crate::loader::migrate::Migration;
+use crate::loader::observer::Observer;
 use crate::loader::uplink::InterfaceSpec;
 
 /// What the daemon knows about the kernel's maps and programs.
@@ -30,6 +31,8 @@ pub(super) struct State {
     pub(super) migration: Option<Migration>,
     /// The link of the program that traces the kernel's drops.
     pub(super) tracer: Option<OwnedFd>,
+    /// Set in [`crate::Phase::Observing`].
+    pub(super) observer: Option<Observer>,
     pub(super) tables: Tables,
     /// Tracks which edits of `tables` all running programs have seen.
     pub(super) grace: GracePeriods,
@@ -91,6 +94,7 @@ impl State {
             programs,
             migration: None,
             tracer: None,
+            observer: None,
             tables,
             grace: GracePeriods::default(),
             rows,

@@ -39,7 +39,7 @@ const DNS_PORT: u16 = 53;
 /// What a service proxy does with traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The tables are filled, but no program changes traffic.
+    /// The tables are filled, and programs report traffic without changing it (ADR 417).
     Observing,
     /// New connections are translated.
     Serving,
@@ -289,7 +289,8 @@ impl Datapath {
 
     fn set_detached(&self, is_detached: bool) -> Result<(), Error> {
         self.attach_points.is_detached.store(is_detached, Relaxed);
-        self.set_flag(ConfigFlags::DETACHED, is_detached)
+        self.set_flag(ConfigFlags::DETACHED, is_detached)?;
+        self.sync_observer(&mut self.state())
     }
 }
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use skep_abi::{CONFIG, ENDPOINTS, Ip, NAME_ENDPOINT, NAME_SERVICE, NAMES, NameKey};
+use skep_abi::{CONFIG, ENDPOINTS, FOREIGN_PODS, Ip, NAME_ENDPOINT, NAME_SERVICE, NAMES, NameKey};
 
 use crate::error::Error;
 use crate::inspect::Inspector;
@@ -56,6 +56,15 @@ impl Inspector {
             id: endpoint.id,
         })?;
         Ok(name.map(|name| name.as_str().to_owned()))
+    }
+
+    /// The addresses of another CNI's local pods, with the cookies of their network namespaces.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn foreign_namespaces(&self) -> Result<Vec<(IpAddr, u64)>, Error> {
+        let rows = self.maps[FOREIGN_PODS].dump()?.into_iter();
+        Ok(rows.map(|(addr, cookie)| (addr.into(), cookie)).collect())
     }
 
     /// The node's own network namespace, by its cookie, and its address of a family.

@@ -1,7 +1,7 @@
 //! Lists the attached programs, and runs them on test packets.
 
 use std::io;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, BorrowedFd};
 use std::time::Duration;
 
 use crate::error::{Context as _, Error};
@@ -65,17 +65,7 @@ impl Inspector {
     /// # Errors
     /// As for [`Inspector::programs`].
     pub fn sample_programs(&self, interval: Duration) -> Result<Vec<ProgramRow>, Error> {
-        let _counting = sys::enable_stats().context(|| "enable eBPF run time stats".to_owned())?;
-        let before = self.programs()?;
-        std::thread::sleep(interval);
-        let mut rows = self.programs()?;
-        for row in &mut rows {
-            if let Some(previous) = before.iter().find(|it| it.id == row.id) {
-                row.run_count -= previous.run_count.min(row.run_count);
-                row.run_time_ns -= previous.run_time_ns.min(row.run_time_ns);
-            }
-        }
-        Ok(rows)
+        sample_programs(interval, || self.programs())
     }
 
     /// Runs the program of a pinned link, for example `pod_7`, on an Ethernet frame. The frame
@@ -121,12 +111,39 @@ impl Inspector {
     }
 }
 
+/// The programs that `list` returns, with their runs during an interval.
+pub(crate) fn sample_programs(
+    interval: Duration,
+    list: impl Fn() -> Result<Vec<ProgramRow>, Error>,
+) -> Result<Vec<ProgramRow>, Error> {
+    let _counting = sys::enable_stats().context(|| "enable eBPF run time stats".to_owned())?;
+    let before = list()?;
+    std::thread::sleep(interval);
+    let mut rows = list()?;
+    for row in &mut rows {
+        if let Some(previous) = before.iter().find(|it| it.id == row.id) {
+            row.run_count -= previous.run_count.min(row.run_count);
+            row.run_time_ns -= previous.run_time_ns.min(row.run_time_ns);
+        }
+    }
+    Ok(rows)
+}
+
 /// The context of a frame at the device `ifindex`.
 pub(crate) fn xdp_context(packet: &[u8], ifindex: u32) -> sys::RunContext {
     let mut context = sys::RunContext::default();
     context[sys::XDP_DATA_END] = packet.len() as u32;
     context[sys::XDP_INGRESS_IFINDEX] = ifindex;
     context
+}
+
+/// The program of a link that has no pin.
+pub(crate) fn describe_link(link: BorrowedFd<'_>, hook: &str) -> io::Result<Option<ProgramRow>> {
+    let link: sys::LinkInfo = sys::info(link)?;
+    Ok(program_info(link.prog_id)?.map(|program| ProgramRow {
+        attach: hook.to_owned(),
+        ..program_row("", &link, &program)
+    }))
 }
 
 /// `None` if the program was detached just now.

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::LazyLock;
 
-use skep_abi::{KERNEL_LISTEN_OVERFLOW, KERNEL_REASONS, KernelLayout, REASON_KERNEL};
+use skep_abi::{
+    KERNEL_LISTEN_OVERFLOW, KERNEL_REASONS, KernelLayout, NETFILTER_TUPLE_LEN, REASON_KERNEL,
+};
 
 use crate::kernel::btf::{Btf, ENUM, STRUCT, Type};
 
@@ -141,8 +143,26 @@ fn decode(btf: &Btf<'_>) -> Result<DropReasons, KernelBtfError> {
         sock_backlog_max: offset("sock", "sk_max_ack_backlog")?,
         no_socket,
         rows,
+        ..netfilter_layout(btf).unwrap_or_default()
     };
     Ok(DropReasons { layout, names })
+}
+
+/// A layout with only the offsets of netfilter's connections. `None` if the kernel has none.
+fn netfilter_layout(btf: &Btf<'_>) -> Option<KernelLayout> {
+    let offset = |of, member| offset_of(btf, btf.find(STRUCT, of)?, member);
+    let size = |of| Some(btf.find(STRUCT, of)?.size_or_type);
+    if size("nf_conntrack_tuple")? != NETFILTER_TUPLE_LEN {
+        return None;
+    }
+
+    let original = offset("nf_conn", "tuplehash")? + offset("nf_conntrack_tuple_hash", "tuple")?;
+    Some(KernelLayout {
+        skb_nfct: offset("sk_buff", "_nfct")?,
+        conn_status: offset("nf_conn", "status")?,
+        conn_tuples: [original, original + size("nf_conntrack_tuple_hash")?],
+        ..KernelLayout::default()
+    })
 }
 
 /// The offset of a member in bytes, also inside anonymous structs and unions.

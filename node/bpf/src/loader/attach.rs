@@ -29,9 +29,10 @@ pub(crate) const AT_CGROUP: [(&str, u32); 11] = [
     ("recvmsg6", 20),
     ("getpeername4", 29),
     ("getpeername6", 30),
-    ("sock_ops", 3),
+    ("sock_ops", SOCK_OPS),
 ];
 
+pub(crate) const SOCK_OPS: u32 = 3;
 const XDP: u32 = 37;
 const NETKIT_PEER: u32 = 55;
 

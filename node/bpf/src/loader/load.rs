@@ -8,7 +8,7 @@ use std::path::Path;
 use aya::programs::{Program, ProgramError};
 use aya::{Ebpf, EbpfLoader};
 use parking_lot::Mutex;
-use skep_abi::{FORWARDED_ROW_BITS, MAPS, MapKind};
+use skep_abi::{FORWARDED_ROW_BITS, MAPS, MapKind, OBSERVED_CONNECTIONS_MAX};
 
 use crate::Bypass;
 use crate::error::{Context as _, Error};
@@ -20,8 +20,14 @@ use crate::loader::layout::create_map;
 use crate::loader::object::object_bytes;
 use crate::loader::options::{Options, Sizes};
 
-/// The only program that a kernel may refuse without failing the start.
-pub(crate) const TRACEPOINT_PROGRAM: &str = "kfree_skb";
+/// Reports the kernel's drops.
+pub(crate) const DROP_TRACER: &str = "kfree_skb";
+/// Reports the connections that netfilter translates.
+pub(crate) const PACKET_OBSERVER: &str = "observe_packet";
+/// Reports the connections of sockets, while Skep translates none.
+pub(crate) const SOCKET_OBSERVER: &str = "observe_socket";
+/// The programs that a kernel may refuse without failing the start.
+const TRACING: [&str; 2] = [DROP_TRACER, PACKET_OBSERVER];
 
 /// The programs of Skep's own pods, and those that chained pods get in their place.
 const CHAINED: [(&str, &str); 2] = [
@@ -63,6 +69,7 @@ impl Pods {
         match (self, pair) {
             (Self::Chained(_), Some((own, chained))) => (program == chained).then_some(own),
             (_, Some((own, _))) => (program == own).then_some(own),
+            (Self::Own, None) if [PACKET_OBSERVER, SOCKET_OBSERVER].contains(&program) => None,
             (Self::Own, None) => (!program.starts_with("foreign_")).then_some(program),
             // A pod with a sidecar keeps those programs until it is chained.
             (_, None) => Some(program),
@@ -115,7 +122,7 @@ impl Programs {
                 Self::load_with(
                     pins,
                     pods,
-                    &|name| is_wanted(name) && name != TRACEPOINT_PROGRAM,
+                    &|name| is_wanted(name) && !TRACING.contains(&name),
                     false,
                 )
             }
@@ -223,8 +230,13 @@ fn open_object(elf: &[u8], pins: &Pins, pods: Pods, reads_kernel: bool) -> Resul
         Bypass::Off => 1,
         Bypass::Established | Bypass::All => 1 << FORWARDED_ROW_BITS,
     };
+    let observed = match pods {
+        Pods::Own => 1,
+        Pods::Foreign | Pods::Chained(_) => OBSERVED_CONNECTIONS_MAX,
+    };
     loader
         .map_max_entries("FORWARDED", forwarded_rows)
+        .map_max_entries("OBSERVED", observed)
         .override_global("READS_KERNEL", if reads_kernel { &1_u32 } else { &0 }, true)
         .load(elf)
         .map_err(|source| Error::Object(Box::new(source)))

@@ -10,7 +10,7 @@ use crate::kernel::drop_reasons::{DROP_REASONS, KernelBtfError};
 use crate::kernel::pin::Pins;
 use crate::kernel::sys;
 use crate::kernel::table::Table;
-use crate::loader::load::{Programs, TRACEPOINT_PROGRAM};
+use crate::loader::load::{DROP_TRACER, Programs};
 
 /// Why the kernel's drops cannot be traced.
 #[derive(Debug, thiserror::Error)]
@@ -44,8 +44,6 @@ pub(crate) fn trace_drops(pins: &Pins, programs: &Programs) -> Result<Option<Own
 
 fn attach(programs: &Programs) -> Result<OwnedFd, TraceError> {
     DROP_REASONS.as_ref().map_err(TraceError::Btf)?;
-    let program = programs
-        .find(TRACEPOINT_PROGRAM)
-        .ok_or(TraceError::Refused)?;
+    let program = programs.find(DROP_TRACER).ok_or(TraceError::Refused)?;
     sys::raw_tracepoint_open(program.as_fd(), c"kfree_skb").map_err(TraceError::Attach)
 }

@@ -8,14 +8,15 @@ use std::time::{Duration, Instant};
 
 use netlink_packet_sock_diag::inet::{ExtensionFlags, StateFlags};
 use skep_abi::{
-    CtEntryFlags, CtKind, ENDPOINTS, IPCACHE, Ip, NAME_ENDPOINT, NAME_NODE, NAME_SERVICE, NAMES,
-    NameKey, POD_NETNS, PROTO_TCP, PrefixKey, RemoteFlags, SOCK_ORIGIN, SockOrigin, TRAFFIC,
-    TrafficBytes, TrafficKey, Tuple,
+    Be16, ConfigFlags, CtEntryFlags, CtKind, ENDPOINTS, FOREIGN_PODS, IPCACHE, Ip, NAME_ENDPOINT,
+    NAME_NODE, NAME_SERVICE, NAMES, NameKey, POD_NETNS, PROTO_TCP, PrefixKey, RemoteFlags,
+    SOCK_ORIGIN, SockOrigin, SvcKey, TRAFFIC, TrafficBytes, TrafficKey, Tuple,
 };
 
 use crate::error::{Context as _, Error};
 use crate::inspect::Inspector;
 use crate::inspect::stats::port_name;
+use crate::kernel::netfilter::{Conntrack, Flow};
 use crate::kernel::probe::{ephemeral_ports, netns_cookie};
 use crate::kernel::sock_diag::{Query, Socket};
 use crate::kernel::stack::in_netns;
@@ -36,6 +37,8 @@ pub struct TrafficMeter {
     accounts: HashMap<TrafficKey, Account>,
     /// The local ports of accepted sockets, by network namespace. They may outlive their listener.
     server_ports: HashMap<u64, HashSet<u16>>,
+    /// The client sockets of the last reading whose key was looked up, by their ends.
+    looked_up: HashMap<[SocketAddr; 2], MeteredConnection>,
     has_baseline: bool,
 }
 
@@ -118,19 +121,8 @@ impl TrafficMeter {
 
         let mut sockets = self.observe_sockets(kernel, pods)?;
         let mut open = self.observe_tracked(kernel, &mut sockets)?;
-        for (mut socket, _) in sockets.into_values().filter(|(_, is_client)| *is_client) {
-            // All servers outside the cluster are counted under one key.
-            if socket.key.service == 0
-                && !kernel
-                    .maps
-                    .remote_flags(socket.key.server)?
-                    .intersects(RemoteFlags::PODS | RemoteFlags::NODE)
-            {
-                socket.key.server = Ip::NONE;
-            }
-            self.add(&socket);
-            open.push(socket);
-        }
+        let clients = sockets.into_values().filter(|(_, is_client)| *is_client);
+        open.extend(self.add_sockets(kernel, clients.map(|(socket, _)| socket).collect())?);
 
         let mut added = Vec::from_iter(
             self.accounts
@@ -191,6 +183,44 @@ impl TrafficMeter {
             }
         }
         Ok(())
+    }
+
+    /// Adds the sockets of clients, and returns them with their final keys.
+    fn add_sockets(
+        &mut self,
+        kernel: &Inspector,
+        mut sockets: Vec<MeteredConnection>,
+    ) -> Result<Vec<MeteredConnection>, Error> {
+        let is_foreign = kernel.config()?.flags.contains(ConfigFlags::FOREIGN);
+        let mut conntrack = is_foreign.then(|| Conntrack::open().ok()).flatten();
+        let mut looked_up = HashMap::new();
+        for socket in sockets.iter_mut().filter(|it| it.key.service == 0) {
+            let ends = socket.ends;
+            if let Some(conntrack) = &mut conntrack {
+                find_translation(kernel, conntrack, socket);
+            }
+            // All servers outside the cluster are counted under one key.
+            if socket.key.service == 0 && !kernel.is_in_cluster(socket.key.server)? {
+                socket.key.server = Ip::NONE;
+            }
+            looked_up.insert(ends, *socket);
+        }
+
+        // A key changes when the node learns of a Service or a pod, or forgets one. The socket's
+        // earlier bytes must not count again.
+        for (ends, earlier) in std::mem::replace(&mut self.looked_up, looked_up) {
+            let current = self.looked_up.get(&ends).map(|it| it.key);
+            if let Some(key) = current.filter(|key| *key != earlier.key) {
+                let bytes = [earlier.bytes.sent, earlier.bytes.received];
+                let from = self.accounts.entry(earlier.key).or_default();
+                from.reported = minus(from.reported, bytes);
+                let to = &mut self.accounts.entry(key).or_default().reported;
+                *to = [to[0] + bytes[0], to[1] + bytes[1]];
+            }
+        }
+
+        sockets.iter().for_each(|socket| self.add(socket));
+        Ok(sockets)
     }
 
     fn add(&mut self, connection: &MeteredConnection) {
@@ -330,11 +360,50 @@ impl Inspector {
         Ok(port_name(&self.name_by_id(NAME_SERVICE, id)?).to_owned())
     }
 
+    /// Whether an address is known to be a pod's or a node's.
+    fn is_in_cluster(&self, address: Ip) -> Result<bool, Error> {
+        let flags = self.maps.remote_flags(address)?;
+        Ok(flags.intersects(RemoteFlags::PODS | RemoteFlags::NODE)
+            || self.maps[FOREIGN_PODS].get(&address)?.is_some())
+    }
+
     fn name_by_id(&self, kind: u32, id: u32) -> Result<String, Error> {
         Ok(self.maps[NAMES]
             .get(&NameKey { kind, id })?
             .map(|name| name.as_str().to_owned())
             .unwrap_or_default())
+    }
+}
+
+/// Finds the Service and the backend of a connection that kube-proxy translated before a program
+/// saw its socket.
+fn find_translation(kernel: &Inspector, conntrack: &mut Conntrack, socket: &mut MeteredConnection) {
+    let [client, server] = socket.ends;
+    let tuple = Tuple {
+        src: client.ip().into(),
+        dst: server.ip().into(),
+        src_port: Be16::new(client.port()),
+        dst_port: Be16::new(server.port()),
+        proto: PROTO_TCP,
+        ..Tuple::default()
+    };
+    let frontends = kernel.frontends_at(SvcKey {
+        addr: tuple.dst,
+        port: tuple.dst_port,
+        proto: PROTO_TCP,
+        scope: 0,
+    });
+    let Some(frontend) = frontends.last() else {
+        return;
+    };
+
+    // Without DNAT, the socket has only called a node port's number at another host.
+    if let Ok(Some(Flow { reply, .. })) = conntrack.get(&tuple)
+        && (reply.src, reply.src_port) != (tuple.dst, tuple.dst_port)
+    {
+        socket.key.service = frontend.service;
+        socket.key.server = reply.src;
+        socket.ends[1] = SocketAddr::new(reply.src.into(), reply.src_port.get());
     }
 }
 
@@ -371,7 +440,7 @@ fn observe_netns(
         if let Some(found) = decode_socket(&socket, netns) {
             let is_client = found.key.service != 0
                 || ((first..=last).contains(&port.into()) && !servers.contains(&port));
-            into.insert(found.ends, (found, is_client));
+            into.insert([socket.local(), socket.peer()], (found, is_client));
         }
     });
 
@@ -383,17 +452,19 @@ fn observe_netns(
 fn decode_socket(socket: &Socket, netns: u64) -> Option<MeteredConnection> {
     let peer = Some(socket.peer()).filter(|peer| peer.port() != 0 && !peer.ip().is_loopback())?;
     let counter = |at| socket.tcp_info(at).map(u64::from_ne_bytes);
-    let service = socket
-        .storage::<SockOrigin>()
-        .map_or(0, |origin| origin.service);
+    let origin = socket.storage::<SockOrigin>().filter(|it| it.service != 0);
+    // If kube-proxy translates the connection, the socket's peer is the Service.
+    let server = origin.map_or(peer, |it| {
+        SocketAddr::new(it.backend.into(), it.backend_port.get())
+    });
     Some(MeteredConnection {
         key: TrafficKey {
             client: Ip::of_cookie(netns),
-            server: peer.ip().into(),
-            service,
+            server: server.ip().into(),
+            service: origin.map_or(0, |it| it.service),
         },
         proto: PROTO_TCP,
-        ends: [socket.local(), peer],
+        ends: [socket.local(), server],
         bytes: TrafficBytes::of_socket(counter(TCPI_BYTES_ACKED)?, counter(TCPI_BYTES_RECEIVED)?),
         rtt_us: Some(u32::from_ne_bytes(socket.tcp_info(TCPI_RTT)?)).filter(|rtt_us| *rtt_us > 0),
     })

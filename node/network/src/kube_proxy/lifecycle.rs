@@ -447,10 +447,6 @@ impl Lifecycle {
         }
 
         takeover.detach().await?;
-        // An observer's role may not allow the watch of Pods.
-        if self.handover.serve == Serve::Never {
-            takeover.stop_watching();
-        }
         if open > 0 {
             let message = format!(
                 "{open} flows still depended on Skep after {limit:?}, and may break or change their backend"

@@ -17,7 +17,6 @@ use skep_bpf::{Datapath, Error, Inspector, Moving, ServicePath};
 use skep_cni::Install;
 use skep_netmodel::ServiceTranslation;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use crate::settings::StandaloneSettings;
 use crate::stale::PodNamespaces;
@@ -36,7 +35,6 @@ pub(crate) struct Takeover {
     per_packet: watch::Sender<PerPacket>,
     /// The names of kube-proxy's pods on the node, except those that are ending.
     kube_proxy_pods: Mutex<BTreeSet<String>>,
-    stop_watch: CancellationToken,
 }
 
 impl Takeover {
@@ -46,7 +44,6 @@ impl Takeover {
             pods,
             per_packet: watch::Sender::default(),
             kube_proxy_pods: Mutex::default(),
-            stop_watch: CancellationToken::new(),
         }
     }
 
@@ -59,11 +56,7 @@ impl Takeover {
         has_sleepers: watch::Receiver<bool>,
     ) {
         let config = Config::default().fields(&format!("spec.nodeName={node}"));
-        let watching = self.stop_watch.run_until_cancelled(self.watch_pods(
-            &client,
-            config,
-            has_sleepers.clone(),
-        ));
+        let watching = self.watch_pods(&client, config, has_sleepers.clone());
         tokio::join!(watching, self.apply_pods(has_sleepers), self.prune());
     }
 
@@ -125,11 +118,6 @@ impl Takeover {
     /// Stops changing traffic.
     pub(crate) async fn detach(&self) -> Result<()> {
         self.call(Datapath::detach).await
-    }
-
-    /// Ends the watch of Pods, which the role of the mode observe may forbid.
-    pub(crate) fn stop_watching(&self) {
-        self.stop_watch.cancel();
     }
 
     /// Keeps the rules and virtual servers of a stopped kube-proxy from acting on new connections.

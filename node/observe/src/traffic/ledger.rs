@@ -186,8 +186,10 @@ impl Ledger {
 impl Totals {
     /// Starts a reading: expires idle rows, and resets what describes open connections.
     fn begin(&mut self, now: Instant) {
-        self.rows
-            .retain(|_, (_, used)| now.duration_since(*used) < IDLE_TIMEOUT);
+        // A row without bytes returns with this reading if it still has a connection.
+        self.rows.retain(|_, (usage, used)| {
+            usage.sent | usage.received != 0 && now.duration_since(*used) < IDLE_TIMEOUT
+        });
         self.by_namespace.clear();
         for (labels, (usage, _)) in &mut self.rows {
             *usage = Usage {

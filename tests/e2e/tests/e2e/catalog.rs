@@ -3,11 +3,15 @@
 //! Each fault is planted alone. `skep net explain` and `skep net check` must name its cause and no
 //! other, and a real connection must fail as `explain` says. Then its healthy twin must work, and
 //! have no finding. `SKEP_FAULT=TEXT` plants only the faults with this text.
+//!
+//! [`observer`] plants the faults beside kube-proxy.
+
+mod observer;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::UdpSocket;
-use std::process::Output;
+use std::process::{Command, Output};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::Deserialize;
@@ -61,6 +65,8 @@ struct Case {
     reason: String,
     causes: Vec<String>,
     check: BTreeMap<String, String>,
+    observed: Option<String>,
+    needs_skep: bool,
 }
 
 /// What becomes of a request.
@@ -73,8 +79,16 @@ enum Response {
     Status(String),
 }
 
-struct Stage {
-    test: TestFleet,
+/// The commands that reach a cluster.
+trait Cluster {
+    fn kubectl(&self, args: &[&str]) -> Command;
+    fn skep(&self, args: &[&str]) -> Command;
+    /// Runs busybox on a host outside.
+    fn busybox_outside(&self) -> Result<Command>;
+}
+
+struct Stage<C> {
+    cluster: C,
     /// The placeholders of the catalog, and their values.
     values: Vec<(&'static str, String)>,
 }
@@ -108,8 +122,8 @@ fn each_fault_is_named_and_nothing_false_is_said() -> Result<()> {
     assert!(failures.is_empty(), "{failures:#?}");
 
     // No fault was one of a node, and the nodes were not installed.
-    for node in stage.test.fleet.nodes() {
-        let mut doctor = stage.test.fleet.on_node(&node, "skep")?;
+    for node in stage.cluster.fleet.nodes() {
+        let mut doctor = stage.cluster.fleet.on_node(&node, "skep")?;
         let output = doctor.arg("doctor").output()?;
         let has_peer = String::from_utf8_lossy(&output.stdout).contains("pod to pods of");
         ensure!(output.status.success() && has_peer, "{output:?}");
@@ -123,7 +137,7 @@ fn the_guide_lists_every_fault() -> Result<()> {
     for section in Catalog::parse(Variant::Broken).sections {
         write!(
             tables,
-            "\n## {}\n\n| Fault | `explain` | `check` |\n|---|---|---|\n",
+            "\n## {}\n\n| Fault | `explain` | `check` | `flows` in `observe` |\n|---|---|---|---|\n",
             section.title
         )?;
         for entry in section.faults {
@@ -140,9 +154,14 @@ fn the_guide_lists_every_fault() -> Result<()> {
                 reason => format!("`{reason}`"),
             };
             let findings = Vec::from_iter(case.check.keys().map(|reason| format!("`{reason}`")));
+            let observed = match observer::failure(&case) {
+                _ if case.needs_skep => "Not run".to_owned(),
+                Some(reason) => format!("`{reason}`"),
+                None => String::new(),
+            };
             writeln!(
                 tables,
-                "| {} | {outcome} | {} |",
+                "| {} | {outcome} | {} | {observed} |",
                 case.fault,
                 findings.join(", ")
             )?;
@@ -216,7 +235,21 @@ impl Case {
     }
 }
 
-impl Stage {
+impl Cluster for TestFleet {
+    fn kubectl(&self, args: &[&str]) -> Command {
+        self.fleet.kubectl_command(args)
+    }
+
+    fn skep(&self, args: &[&str]) -> Command {
+        self.fleet.skep_command(args)
+    }
+
+    fn busybox_outside(&self) -> Result<Command> {
+        Ok(self.fleet.router().command("busybox")?)
+    }
+}
+
+impl Stage<TestFleet> {
     fn start(resolv_conf: &NamedTempFile) -> Result<Self> {
         let options = Options {
             family: Family::Dual,
@@ -235,32 +268,45 @@ impl Stage {
         let socket = router.enter(|| UdpSocket::bind((OUTSIDE, 53)))??;
         std::thread::spawn(move || deny_all_names(&socket));
 
-        fleet.kubectl(&["create", "namespace", NAMESPACE])?;
-        fleet.kubectl(&[
-            "config",
-            "set-context",
-            "--current",
-            "--namespace",
-            NAMESPACE,
-        ])?;
+        let addresses = [gateway, fleet.address(&two)?.to_string()];
+        let shared = Catalog::parse(Variant::Working).shared;
+        Self::set_up(test, [one, two], addresses, &shared)
+    }
+}
+
+impl<C: Cluster> Stage<C> {
+    /// Creates the objects that all faults share, in a cluster with these two nodes.
+    fn set_up(
+        cluster: C,
+        [one, two]: [String; 2],
+        [address_one, address_two]: [String; 2],
+        shared: &[Value],
+    ) -> Result<Self> {
         let values = vec![
-            ("ADDRESS_ONE", gateway),
-            ("ADDRESS_TWO", fleet.address(&two)?.to_string()),
+            ("ADDRESS_ONE", address_one),
+            ("ADDRESS_TWO", address_two),
             ("NODE_ONE", one),
             ("NODE_TWO", two),
         ];
-        let mut stage = Self { test, values };
+        let mut stage = Self { cluster, values };
+        stage.kubectl(&format!("create namespace {NAMESPACE}"))?;
+        stage.kubectl(&format!(
+            "config set-context --current --namespace {NAMESPACE}"
+        ))?;
 
-        let shared = stage.fill(&json!(Catalog::parse(Variant::Working).shared), "");
+        let shared = stage.fill(&json!(shared), "");
         // A new namespace has no ServiceAccount for a moment.
         eventually("the shared objects", || {
             stage.kubectl_with("apply", &shared)
         })?;
-        let kubectl = |line: &str| stage.test.fleet.kubectl(&Vec::from_iter(line.split(' ')));
-        kubectl("wait --for=condition=Ready --timeout=120s pods --all --all-namespaces")?;
-        let address = kubectl("get pod web -o jsonpath={.status.podIP}")?;
+        stage.kubectl("wait --for=condition=Ready --timeout=120s pods --all --all-namespaces")?;
+        let address = stage.kubectl("get pod web -o jsonpath={.status.podIP}")?;
         stage.values.push(("WEB_ADDRESS", address));
         Ok(stage)
+    }
+
+    fn kubectl(&self, line: &str) -> Result<String> {
+        read(&mut self.cluster.kubectl(&Vec::from_iter(line.split(' '))))
     }
 
     /// Replaces the placeholders.
@@ -285,7 +331,7 @@ impl Stage {
         let file = NamedTempFile::new()?;
         let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
         std::fs::write(&file, list.to_string())?;
-        let mut kubectl = self.test.fleet.kubectl_command(&[verb, "-f"]);
+        let mut kubectl = self.cluster.kubectl(&[verb, "-f"]);
         read(kubectl.arg(file.path())).map(drop)
     }
 
@@ -374,10 +420,7 @@ impl Stage {
     }
 
     fn net(&self, args: &[&str]) -> Result<(Output, Vec<Value>)> {
-        let mut skep = self
-            .test
-            .fleet
-            .skep_command(&["net", "--cluster", "-o", "json"]);
+        let mut skep = self.cluster.skep(&["net", "--cluster", "-o", "json"]);
         let output = skep.args(args).output()?;
         let rows = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
         Ok((output, rows))
@@ -386,10 +429,10 @@ impl Stage {
     fn request(&self, client: &str, url: &str) -> Result<Response> {
         let (namespace, pod) = client.split_once('/').unwrap_or((NAMESPACE, client));
         let mut busybox = if client == "outside" {
-            self.test.fleet.router().command("busybox")?
+            self.cluster.busybox_outside()?
         } else {
             let exec = ["exec", "--namespace", namespace, pod, "--", "busybox"];
-            self.test.fleet.kubectl_command(&exec)
+            self.cluster.kubectl(&exec)
         };
 
         let script = format!("busybox timeout 2 busybox wget -q -O /dev/null {url} 2>&1; echo $?");

@@ -9,6 +9,9 @@
 #   reason    the outcome of `skep net explain`
 #   causes    a part of each cause that `skep net explain` prints; it may print no others
 #   check     a part of each finding of `skep net check`, by reason; others must be notes
+#   observed  the reason of the failed flow beside kube-proxy, if it does not follow from `reason`
+#   needs_skep
+#             true if the fault cannot be planted beside kube-proxy, where there is only IPv4
 #
 # NODE_ONE and ADDRESS_ONE are the clients' node, and NODE_TWO and ADDRESS_TWO the servers'.
 
@@ -202,6 +205,7 @@ sections:
     reason: not_listening
     causes: ["listens only on 127.0.0.1:8080, which other pods and hosts cannot reach: make the server listen on 0.0.0.0:8080"]
   - fault: The server listens only for IPv4, and the Service has IPv6
+    needs_skep: true
     container: {image: "busybox:1", args: [sh, -c, "touch /tmp/index.html; exec httpd -f -h /tmp -p <0.0.0.0|[::]>:8080"]}
     service: {selector: *own, ipFamilies: [IPv6]}
     connect: client http://NAME/
@@ -227,6 +231,7 @@ sections:
     reason: not_listening
     causes: [give it a readiness probe]
   - fault: The client connects to `localhost` for another pod
+    observed: ""
     connect: client http://<localhost|web>/
     reason: not_listening
     causes: [127.0.0.1 is pod shop/client itself]
@@ -235,6 +240,7 @@ sections:
     reason: no_route
     causes: ["no pod has the address 10.42.1.250: pods change their addresses"]
   - fault: The client has the cluster IP of a deleted Service
+    observed: unanswered
     connect: client http://10.96.0.<81|80>/
     reason: ""
     causes: [the node has no such Service]
@@ -430,6 +436,7 @@ sections:
     causes: [add Egress to spec.policyTypes]
     check: {RulesIgnored: add Egress}
   - fault: A ClusterNetworkPolicy denies what a NetworkPolicy allows
+    needs_skep: true
     policy: {ingress: [{}]}
     objects:
     - apiVersion: policy.networking.k8s.io/v1alpha2
@@ -452,6 +459,7 @@ sections:
     reason: not_exposed
     causes: [10.96.0.80 is a cluster IP]
   - fault: The client uses the Service's `port` at a node, instead of its `nodePort`
+    observed: ""
     service: {type: NodePort, ports: [{port: 8000, targetPort: 8080, nodePort: 30080}]}
     connect: outside http://ADDRESS_ONE:<8000|30080>/
     reason: not_listening
@@ -476,8 +484,9 @@ sections:
   - fault: A load balancer gets no address
     objects:
     - {apiVersion: v1, kind: Service, metadata: {name: NAME, labels: {pool: <none|shop>}}, spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 8080}]}}
-    check: {NoLoadBalancerAddress: LoadBalancerIPPool}
+    check: {NoLoadBalancerAddress: the load balancer has no address}
   - fault: The client is not in `loadBalancerSourceRanges`
+    needs_skep: true
     objects:
     - {apiVersion: v1, kind: Service, metadata: {name: NAME, labels: {pool: shop}}, spec: {type: LoadBalancer, loadBalancerIP: 192.0.2.20, loadBalancerSourceRanges: [<203.0.113.0|198.18.0.0>/24], selector: {app: web}, ports: [{port: 8080}]}}
     connect: outside http://192.0.2.20:8080/

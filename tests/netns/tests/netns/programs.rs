@@ -29,6 +29,7 @@ fn programs_load_within_their_budget() {
     drop(cluster);
     let chained = crate::chained::programs().into_iter();
     rows.extend(chained.filter(|row| row.name.starts_with("chained_")));
+    rows.extend(crate::takeover::observer_programs());
     let world = World::new(1);
     rows.extend(world.datapath().inspect().programs().unwrap());
     let budget = budgets();

@@ -1,5 +1,7 @@
 //! The service proxy beside the rules of kube-proxy. Those lead to pod 1, and Skep's to others.
 
+mod observer;
+
 use std::collections::HashSet;
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
@@ -10,7 +12,7 @@ use std::time::Duration;
 use skep_abi::PROTO_TCP;
 use skep_bpf::{
     Datapath, Error, ExplainContext, Explainer, Explanation, InterfaceSpec, Moving, Options, Phase,
-    Question, ServicePath, disable_kube_proxy_rules, has_kube_proxy_rules,
+    ProgramRow, Question, ServicePath, disable_kube_proxy_rules, has_kube_proxy_rules,
 };
 use skep_netmodel::{Backend, BackendState, Frontend, FrontendAddress, Protocol, Scope};
 use skep_netns::{
@@ -103,6 +105,11 @@ fn observing() -> World {
         ],
     );
     world
+}
+
+/// The programs that the daemon of an observing node holds.
+pub(crate) fn observer_programs() -> Vec<ProgramRow> {
+    observing().datapath().unpinned_programs().unwrap()
 }
 
 fn set_backends(world: &World, backends: &[Backend]) {

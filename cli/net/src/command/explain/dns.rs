@@ -4,10 +4,11 @@ mod failure;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
+use serde_json::Value;
 use skep_inspect::{Resolution, v1};
 use skep_netmodel::slice::{Endpoint, Port, SERVICE_NAME, Slice};
 use skep_resolvconf::{NodeDns, ResolvConf};
@@ -17,6 +18,7 @@ use super::client::{Client, addresses, optional};
 use super::leg::{refused, sentence, step};
 use super::path::{EXPLAINED_ADDRESSES_MAX, follow};
 use crate::query::context::Context;
+use crate::transport::api::answered;
 
 const DNS_PORT: u16 = 53;
 /// As in the node's DNS server.
@@ -59,7 +61,7 @@ impl Lookup<'_> {
             return Answer::Found(listed);
         }
 
-        let node: NodeDns = match self.client.node.get("resolver", &[]).await {
+        let node: NodeDns = match self.node_dns().await {
             Ok(node) => node,
             Err(error) => {
                 return Answer::Unknown(format!(
@@ -95,6 +97,25 @@ impl Lookup<'_> {
             }
             answer => answer,
         }
+    }
+
+    /// The settings of the client's node.
+    async fn node_dns(&self) -> Result<NodeDns> {
+        let mut node: NodeDns = self.client.node.get("resolver", &[]).await?;
+        let spec = self.client.pod.as_ref().and_then(|pod| pod.spec.as_ref());
+        let name = spec.and_then(|spec| spec.node_name.as_ref());
+
+        // A daemon of the chart does not know the settings of its kubelet.
+        if let Some(name) = name.filter(|_| node.cluster_domain.is_empty()) {
+            let request = http::Request::get(format!("/api/v1/nodes/{name}/proxy/configz"));
+            let client = self.cx.client()?;
+            let config = answered(client.request::<Value>(request.body(Vec::new())?)).await;
+            let config = &config.context("read the kubelet's configuration")?["kubeletconfig"];
+            let servers = config["clusterDNS"].as_array().into_iter().flatten();
+            node.cluster_dns = servers.filter_map(|it| it.as_str()?.parse().ok()).collect();
+            node.cluster_domain = config["clusterDomain"].as_str().unwrap_or_default().into();
+        }
+        Ok(node)
     }
 
     fn settings(&mut self, node: &NodeDns) -> ResolvConf {
