@@ -67,8 +67,6 @@ pub struct KernelLayout {
     pub no_socket: u32,
     /// The row of `KERNEL_DROPS` for each reason; 0 if the reason is ignored.
     pub rows: [u8; KERNEL_REASONS],
-    /// `sk_buff._nfct`; 0 if the kernel's BTF does not describe netfilter's connections.
-    pub skb_nfct: u32,
     /// `nf_conn.status`
     pub conn_status: u32,
     /// `nf_conn.tuplehash[].tuple`: the original direction, and that of replies.
@@ -86,5 +84,5 @@ impl Default for KernelLayout {
 }
 
 layout! {
-    KernelLayout = 332,
+    KernelLayout = 328,
 }

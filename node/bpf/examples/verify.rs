@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::process::ExitCode;
 
-use aya::EbpfLoader;
 use aya::programs::Program;
+use aya::{Btf, EbpfLoader};
 use object::{Object as _, ObjectSection as _, ObjectSymbol as _, RelocationTarget, SymbolKind};
 
 /// The kernel allows 512 bytes, and adds up to 96 itself, as for `bpf_loop`. The rest is kept for
@@ -20,6 +20,8 @@ const FRAME_BYTES: u32 = 32;
 /// `MAX_USED_MAPS`. Each section of constants is a map too.
 const MAPS_MAX: usize = 64;
 const FRAME_POINTER: u8 = 10;
+/// The offset of `sk_buff.cb`. To the verifier it is a number like `_nfct`, whose offset varies.
+const SKB_CB: u32 = 40;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 /// A section's index, and an offset in it.
@@ -46,7 +48,9 @@ fn main() -> Result<ExitCode> {
 }
 
 fn load(elf: &[u8]) -> Result<bool> {
-    let mut object = EbpfLoader::new().load(elf)?;
+    let mut object = EbpfLoader::new()
+        .override_global("SKB_NFCT", &SKB_CB, true)
+        .load(elf)?;
     let mut passed = true;
     for (name, program) in object.programs_mut().collect::<BTreeMap<_, _>>() {
         let loaded = match program {
@@ -57,6 +61,7 @@ fn load(elf: &[u8]) -> Result<bool> {
             Program::SockOps(program) => program.load(),
             Program::SchedClassifier(program) => program.load(),
             Program::RawTracePoint(program) => program.load(),
+            Program::BtfTracePoint(program) => program.load("net_dev_queue", &Btf::from_sys_fs()?),
             Program::Xdp(program) => program.load(),
             _ => return Err(format!("{name} has an unexpected type").into()),
         };

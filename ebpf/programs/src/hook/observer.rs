@@ -7,8 +7,8 @@ use aya_ebpf::bindings::{
     BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_CLOSE, BPF_TCP_SYN_SENT,
 };
 use aya_ebpf::btf_maps::PerCpuArray;
-use aya_ebpf::macros::{btf_map, raw_tracepoint, sock_ops};
-use aya_ebpf::programs::{RawTracePointContext, SockOpsContext};
+use aya_ebpf::macros::{btf_map, btf_tracepoint, sock_ops};
+use aya_ebpf::programs::{BtfTracePointContext, SockOpsContext};
 use skep_abi::{
     ConfigFlags, Endpoint, EndpointFlags, FlowEvent, FlowVerdict, Ip, PROTO_TCP, REASON_RESET,
     REASON_UNANSWERED, REASON_UNKNOWN_PORT, SockFlags, TcpConnect, Tuple,
@@ -17,7 +17,7 @@ use skep_global::global;
 use skep_logic::{Client, copy, is_service_address};
 
 use crate::hook::sock_ops::{latency, now_us, settle_socket, stored, with_ends};
-use crate::kernel::memory::netns_of;
+use crate::kernel::memory::{address_of, netns_of};
 use crate::kernel::netfilter::Conntrack;
 use crate::maps::{KERNEL_LAYOUT, config, is_on};
 use crate::observe::netfilter::{Traced, note_no_backend, note_opening, publish};
@@ -28,18 +28,26 @@ use crate::table::service::{FoundService, Services, service_at};
 
 /// Not that of `kfree_skb`, which can interrupt this program.
 #[btf_map]
-static OPENING: PerCpuArray<Traced, 1> = PerCpuArray::new();
+static OPENING: PerCpuArray<(Traced, u64), 1> = PerCpuArray::new();
 
 /// Runs for each packet that any interface sends, in all network namespaces.
-#[raw_tracepoint(tracepoint = "net_dev_queue")]
-fn observe_packet(ctx: RawTracePointContext) -> Option<()> {
-    let skb = ctx.arg::<u64>(0);
+#[btf_tracepoint(function = "net_dev_queue")]
+fn observe_packet(ctx: BtfTracePointContext) -> Option<()> {
+    let skb = ctx.arg::<*const u8>(0);
+    // SAFETY: the argument is an `sk_buff`.
+    let conntrack = unsafe { Conntrack::of_pointer(skb) };
+    if !conntrack.may_be_opening() {
+        return None;
+    }
     let layout = KERNEL_LAYOUT.get(0)?;
-    let conntrack = Conntrack::of(skb, layout);
-    if conntrack.is_opening(layout) && netns_of(skb, layout) == config()?.netns_cookie {
-        // SAFETY: the row belongs to this CPU, and the kernel does not let a program interrupt
-        // itself.
-        let traced = unsafe { &mut *OPENING.get_ptr_mut(0)? };
+    if !conntrack.is_opening(layout) {
+        return None;
+    }
+
+    // SAFETY: the row belongs to this CPU, and the kernel does not let a program interrupt itself.
+    let (traced, scratch) = unsafe { &mut *OPENING.get_ptr_mut(0)? };
+    let skb = address_of(skb, scratch);
+    if netns_of(skb, layout) == config()?.netns_cookie {
         note_opening(skb, conntrack, layout, traced);
     }
     Some(())

@@ -15,6 +15,11 @@ const IPS_ASSURED: u64 = 1 << 2;
 const IPS_DST_NAT: u64 = 1 << 5;
 const NFPROTO_IPV4: u16 = 2;
 
+/// The offset of `sk_buff._nfct`, which the loader sets; 0 if netfilter's structs are unknown. The
+/// verifier allows a direct read only at a constant offset.
+#[unsafe(no_mangle)]
+static SKB_NFCT: u32 = 0;
+
 /// `struct nf_conntrack_tuple`.
 #[repr(C)]
 struct RawTuple {
@@ -34,13 +39,27 @@ const _: () = assert!(size_of::<RawTuple>() == NETFILTER_TUPLE_LEN as usize);
 pub struct Conntrack(pub u64);
 
 impl Conntrack {
-    /// Reads it from a packet.
+    /// Reads it from the `sk_buff` at an address.
     #[inline(always)]
-    pub fn of(skb: u64, layout: &KernelLayout) -> Self {
-        if layout.skb_nfct == 0 {
-            return Self(0);
-        }
-        Self(field::<u64>(skb, layout.skb_nfct))
+    pub fn of(skb: u64) -> Self {
+        Self(nfct_offset().map_or(0, |offset| field::<u64>(skb, offset)))
+    }
+
+    /// The same without a helper, which would cost a third of the whole tracepoint.
+    ///
+    /// # Safety
+    /// The verifier knows that `skb` points to an `sk_buff`.
+    #[inline(always)]
+    pub unsafe fn of_pointer(skb: *const u8) -> Self {
+        // SAFETY: by the caller. The member is aligned.
+        let read = |offset| unsafe { skb.add(offset as usize).cast::<u64>().read_volatile() };
+        Self(nfct_offset().map_or(0, read))
+    }
+
+    /// A first part of [`Conntrack::is_opening`], which reads nothing.
+    #[inline(always)]
+    pub const fn may_be_opening(self) -> bool {
+        matches!(self.0 & INFO_MASK, IP_CT_NEW | IP_CT_ESTABLISHED_REPLY)
     }
 
     /// Whether the packet is a reply.
@@ -51,8 +70,6 @@ impl Conntrack {
 
     /// Whether the packet is an unanswered request with DNAT, or one of the first replies. A TCP
     /// connection is assured after its handshake, and a UDP flow after two seconds.
-    ///
-    /// This runs for each packet, and reads nothing for a client's later ones.
     #[inline(always)]
     pub fn is_opening(self, layout: &KernelLayout) -> bool {
         let status = || field::<u64>(self.0 & !INFO_MASK, layout.conn_status);
@@ -70,6 +87,12 @@ impl Conntrack {
         read_tuple(address.wrapping_add(layout.conn_tuples[0].into()), original)
             && read_tuple(address.wrapping_add(layout.conn_tuples[1].into()), reply)
     }
+}
+
+#[inline(always)]
+fn nfct_offset() -> Option<u32> {
+    // SAFETY: the constant is initialized.
+    Some(unsafe { (&raw const SKB_NFCT).read_volatile() }).filter(|offset| *offset != 0)
 }
 
 #[global]

@@ -63,7 +63,7 @@ pub fn note_opening(skb: u64, conntrack: Conntrack, layout: &KernelLayout, trace
 /// whether it was for a Service without backends, and needs no other report.
 #[inline(always)]
 pub fn note_drop(skb: u64, layout: &KernelLayout, traced: &mut Traced) -> bool {
-    let conntrack = Conntrack::of(skb, layout);
+    let conntrack = Conntrack::of(skb);
     let is_translated = !conntrack.is_reply()
         && conntrack.is_opening(layout)
         && conntrack.read(layout, &mut traced.tuples);

@@ -48,6 +48,8 @@ const IGNORED: [&str; 21] = [
 pub(crate) struct DropReasons {
     pub(crate) layout: KernelLayout,
     pub(crate) names: BTreeMap<u32, String>,
+    /// The offset of `sk_buff._nfct`; `None` if the BTF does not describe netfilter's connections.
+    pub(crate) skb_nfct: Option<u32>,
 }
 
 /// Why the kernel's drop reasons are unknown.
@@ -126,6 +128,7 @@ fn decode(btf: &Btf<'_>) -> Result<DropReasons, KernelBtfError> {
             .and_then(|it| offset_of(btf, it, member))
             .ok_or_else(|| lacks(&format!("{of}.{member}")))
     };
+    let netfilter = netfilter_layout(btf);
     let layout = KernelLayout {
         skb_head: offset("sk_buff", "head")?,
         skb_data: offset("sk_buff", "data")?,
@@ -143,9 +146,13 @@ fn decode(btf: &Btf<'_>) -> Result<DropReasons, KernelBtfError> {
         sock_backlog_max: offset("sock", "sk_max_ack_backlog")?,
         no_socket,
         rows,
-        ..netfilter_layout(btf).unwrap_or_default()
+        ..netfilter.unwrap_or_default()
     };
-    Ok(DropReasons { layout, names })
+    Ok(DropReasons {
+        layout,
+        names,
+        skb_nfct: netfilter.and(offset("sk_buff", "_nfct").ok()),
+    })
 }
 
 /// A layout with only the offsets of netfilter's connections. `None` if the kernel has none.
@@ -158,7 +165,6 @@ fn netfilter_layout(btf: &Btf<'_>) -> Option<KernelLayout> {
 
     let original = offset("nf_conn", "tuplehash")? + offset("nf_conntrack_tuple_hash", "tuple")?;
     Some(KernelLayout {
-        skb_nfct: offset("sk_buff", "_nfct")?,
         conn_status: offset("nf_conn", "status")?,
         conn_tuples: [original, original + size("nf_conntrack_tuple_hash")?],
         ..KernelLayout::default()

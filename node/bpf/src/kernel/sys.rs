@@ -674,11 +674,17 @@ pub(crate) fn link_create(
     bpf(LINK_CREATE, &mut attr).map(owned)
 }
 
-/// Attaches a program to a tracepoint, until the link is closed.
-pub(crate) fn raw_tracepoint_open(program: BorrowedFd<'_>, name: &CStr) -> io::Result<OwnedFd> {
+/// Attaches a program to a tracepoint, until the link is closed. One with BTF has its own name.
+pub(crate) fn raw_tracepoint_open(
+    program: BorrowedFd<'_>,
+    name: Option<&CStr>,
+) -> io::Result<OwnedFd> {
     bpf(
         RAW_TRACEPOINT_OPEN,
-        &mut [name.as_ptr() as u64, u64::from(raw(program))],
+        &mut [
+            name.map_or(0, |it| it.as_ptr() as u64),
+            u64::from(raw(program)),
+        ],
     )
     .map(owned)
 }

@@ -6,12 +6,13 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 
 use aya::programs::{Program, ProgramError};
-use aya::{Ebpf, EbpfLoader};
+use aya::{Btf, Ebpf, EbpfLoader};
 use parking_lot::Mutex;
 use skep_abi::{FORWARDED_ROW_BITS, MAPS, MapKind, OBSERVED_CONNECTIONS_MAX};
 
 use crate::Bypass;
 use crate::error::{Context as _, Error};
+use crate::kernel::drop_reasons::DROP_REASONS;
 use crate::kernel::pin::Pins;
 use crate::kernel::raw_map::RawMap;
 use crate::kernel::sys;
@@ -24,6 +25,7 @@ use crate::loader::options::{Options, Sizes};
 pub(crate) const DROP_TRACER: &str = "kfree_skb";
 /// Reports the connections that netfilter translates.
 pub(crate) const PACKET_OBSERVER: &str = "observe_packet";
+const OBSERVED_TRACEPOINT: &str = "net_dev_queue";
 /// Reports the connections of sockets, while Skep translates none.
 pub(crate) const SOCKET_OBSERVER: &str = "observe_socket";
 /// The programs that a kernel may refuse without failing the start.
@@ -69,6 +71,7 @@ impl Pods {
         match (self, pair) {
             (Self::Chained(_), Some((own, chained))) => (program == chained).then_some(own),
             (_, Some((own, _))) => (program == own).then_some(own),
+            _ if program == PACKET_OBSERVER && skb_nfct().is_none() => None,
             (Self::Own, None) if [PACKET_OBSERVER, SOCKET_OBSERVER].contains(&program) => None,
             (Self::Own, None) => (!program.starts_with("foreign_")).then_some(program),
             // A pod with a sidecar keeps those programs until it is chained.
@@ -234,12 +237,18 @@ fn open_object(elf: &[u8], pins: &Pins, pods: Pods, reads_kernel: bool) -> Resul
         Pods::Own => 1,
         Pods::Foreign | Pods::Chained(_) => OBSERVED_CONNECTIONS_MAX,
     };
+    let skb_nfct = skb_nfct().unwrap_or(0);
     loader
         .map_max_entries("FORWARDED", forwarded_rows)
         .map_max_entries("OBSERVED", observed)
+        .override_global("SKB_NFCT", &skb_nfct, true)
         .override_global("READS_KERNEL", if reads_kernel { &1_u32 } else { &0 }, true)
         .load(elf)
         .map_err(|source| Error::Object(Box::new(source)))
+}
+
+fn skb_nfct() -> Option<u32> {
+    DROP_REASONS.as_ref().ok()?.skb_nfct
 }
 
 fn load_program(program: &mut Program) -> Result<OwnedFd, ProgramError> {
@@ -251,6 +260,9 @@ fn load_program(program: &mut Program) -> Result<OwnedFd, ProgramError> {
         Program::SockOps(program) => program.load()?,
         Program::SchedClassifier(program) => program.load()?,
         Program::RawTracePoint(program) => program.load()?,
+        Program::BtfTracePoint(program) => {
+            program.load(OBSERVED_TRACEPOINT, &Btf::from_sys_fs()?)?
+        }
         Program::Xdp(program) => program.load()?,
         _ => return Err(ProgramError::UnexpectedProgramType),
     }

@@ -36,11 +36,11 @@ impl Observer {
 
 fn trace_packets(programs: &Programs) -> io::Result<OwnedFd> {
     let known = DROP_REASONS.as_ref().map_err(io::Error::other)?;
-    if known.layout.skb_nfct == 0 {
+    if known.skb_nfct.is_none() {
         return Err(io::Error::other("the kernel's BTF has no struct nf_conn"));
     }
     let program = programs
         .find(PACKET_OBSERVER)
         .ok_or_else(|| io::Error::other("the kernel does not allow tracing"))?;
-    sys::raw_tracepoint_open(program.as_fd(), c"net_dev_queue")
+    sys::raw_tracepoint_open(program.as_fd(), None)
 }

@@ -45,5 +45,5 @@ pub(crate) fn trace_drops(pins: &Pins, programs: &Programs) -> Result<Option<Own
 fn attach(programs: &Programs) -> Result<OwnedFd, TraceError> {
     DROP_REASONS.as_ref().map_err(TraceError::Btf)?;
     let program = programs.find(DROP_TRACER).ok_or(TraceError::Refused)?;
-    sys::raw_tracepoint_open(program.as_fd(), c"kfree_skb").map_err(TraceError::Attach)
+    sys::raw_tracepoint_open(program.as_fd(), Some(c"kfree_skb")).map_err(TraceError::Attach)
 }
