@@ -111,8 +111,12 @@ impl Watcher {
     /// Whether an event that passed the kernel's filter matches. For a Service watcher, the kernel
     /// passes all drops without a Service; only those to its backends match.
     fn wants(&mut self, kernel: &Inspector, event: &v1::FlowEvent) -> bool {
-        if self.wanted.service.is_empty() || event.service.is_some() {
+        if self.wanted.service.is_empty() {
             return true;
+        }
+        // The kernel does not know the Service of a closed port.
+        if let Some(service) = &event.service {
+            return service.split(':').next() == self.wanted.service.split(':').next();
         }
         let backends = self.backends.get(|| {
             let is_named = |name: &str| name.starts_with(&self.wanted.service);

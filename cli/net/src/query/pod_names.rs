@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use kube::runtime::watcher::{Config, Event};
@@ -20,9 +21,12 @@ use crate::output::printer::warn;
 /// Flows wait this long for the first list.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pods of the cluster as `namespace/name`, by address.
+/// A pod as `namespace/name`, and when it was created.
+type Owner = (String, Timestamp);
+
+/// The pods of the cluster, by address.
 #[derive(Clone, Default)]
-pub(crate) struct PodNames(watch::Sender<HashMap<String, String>>);
+pub(crate) struct PodNames(watch::Sender<HashMap<String, Owner>>);
 
 impl PodNames {
     /// Watches all pods until the process ends.
@@ -49,12 +53,18 @@ impl PodNames {
         names
     }
 
-    /// Adds the names that the nodes did not know.
+    /// Adds the names that the nodes did not know, and removes those of pods that got their address
+    /// after the flow.
     pub(crate) fn complete(&self, event: &mut v1::FlowEvent) {
         let names = self.0.borrow();
+        let time = event.time().parse().unwrap_or(Timestamp::MAX);
         let ends = [&mut event.source, &mut event.destination];
-        for end in ends.into_iter().flatten().filter(|end| end.pod.is_none()) {
-            end.pod = names.get(end.ip()).cloned();
+        for end in ends.into_iter().flatten() {
+            match names.get(end.ip()) {
+                Some((name, created)) if time < *created => drop(end.pod.take_if(|it| it == name)),
+                Some((name, _)) if end.pod.is_none() => end.pod = Some(name.clone()),
+                _ => {}
+            }
         }
     }
 
@@ -65,17 +75,19 @@ impl PodNames {
             Event::Delete(pod) => remove(names, pod),
             Event::InitApply(pod) | Event::Apply(pod) => {
                 remove(names, pod);
-                names.extend(own_addresses(pod).map(|address| (address, full_name(&**pod))));
+                let created = pod.metadata.creation_timestamp.as_ref();
+                let owner = (full_name(&**pod), created.map_or(Timestamp::MIN, |it| it.0));
+                names.extend(own_addresses(pod).map(|address| (address, owner.clone())));
             }
         });
     }
 }
 
 /// Removes the addresses of a pod, unless another pod has them by now.
-fn remove(names: &mut HashMap<String, String>, pod: &Pod) {
+fn remove(names: &mut HashMap<String, Owner>, pod: &Pod) {
     let name = full_name(pod);
     for address in pod.status.iter().flat_map(|it| it.pod_ips.iter().flatten()) {
-        if names.get(&address.ip) == Some(&name) {
+        if names.get(&address.ip).is_some_and(|(it, _)| *it == name) {
             names.remove(&address.ip);
         }
     }
@@ -89,11 +101,22 @@ mod tests {
 
     fn pod(name: &str, phase: &str, host_network: bool) -> Arc<Pod> {
         let pod = json!({
-            "metadata": {"namespace": "shop", "name": name},
+            "metadata": {"namespace": "shop", "name": name, "creationTimestamp": "2026-01-02T00:00:00Z"},
             "spec": {"containers": [], "hostNetwork": host_network},
             "status": {"phase": phase, "podIPs": [{"ip": "10.0.0.1"}]},
         });
         Arc::new(serde_json::from_value(pod).unwrap())
+    }
+
+    #[test]
+    fn a_flow_is_not_named_after_a_younger_pod() {
+        let names = PodNames::default();
+        names.note(&Event::Apply(pod("web", "Running", false)));
+        let source = json!({"ip": "10.0.0.1", "pod": "shop/web"});
+        let flow = json!({"time": "2026-01-01T23:59:59Z", "source": source});
+        let mut flow = serde_json::from_value(flow).unwrap();
+        names.complete(&mut flow);
+        assert_eq!(flow.source.unwrap().pod, None);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use skep_abi::{
 use skep_global::global;
 use skep_logic::{Client, copy, is_service_address};
 
-use crate::hook::sock_ops::{latency, now_us, settle_socket, stored, with_ends};
+use crate::hook::sock_ops::{client, latency, now_us, settle_socket, stored, with_ends};
 use crate::kernel::memory::{address_of, netns_of};
 use crate::kernel::netfilter::Conntrack;
 use crate::maps::{KERNEL_LAYOUT, config, is_on};
@@ -126,7 +126,7 @@ fn conclude(ctx: &mut SockOpsContext, is_established: bool) {
     take_backend(event);
     copy(&mut origin.backend, &event.dst);
     origin.backend_port = event.dst_port;
-    publish(event);
+    publish(event, Some(&client(ctx.ops)));
 }
 
 /// Sets the reason of a failed connection, whose destination is that of its socket.

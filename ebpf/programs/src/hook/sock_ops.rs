@@ -128,7 +128,7 @@ fn establish(ctx: &mut SockOpsContext) {
         };
         let event = &mut with_ends(ctx, event);
         if is_on(ConfigFlags::FOREIGN) && !event.dst.is_loopback() {
-            keep_connection(event);
+            keep_connection(event, Some(&client(ctx.ops)));
         }
         if is_on(ConfigFlags::WATCHED) {
             report(event);
@@ -215,7 +215,7 @@ pub(super) fn settle_socket(ctx: &mut SockOpsContext) {
 
 /// The socket's network namespace, as the client of a Service.
 #[inline(always)]
-fn client(ops: *mut bpf_sock_ops) -> Ip {
+pub(super) fn client(ops: *mut bpf_sock_ops) -> Ip {
     // SAFETY: the helper reads the context that it is given.
     Ip::of_cookie(unsafe { bpf_get_netns_cookie(ops.cast()) })
 }
@@ -276,7 +276,7 @@ fn fail(ctx: &mut SockOpsContext) {
     // Another CNI's pods are not known by their addresses.
     let may_be_pod = || is_pod_ip(&event.dst) || is_on(ConfigFlags::FOREIGN);
     if service != 0 || (is_answered && may_be_pod() && !event.dst.is_loopback()) {
-        keep_event(event, &event.src, coarse_ns());
+        keep_event(event, &client(ctx.ops), coarse_ns());
     }
     if is_on(ConfigFlags::WATCHED) {
         report(event);

@@ -123,7 +123,10 @@ fn refresh(key: &RecentKey, more: u32, now_ns: u64) -> bool {
 /// Adds an entry within the sender's rate, so that no sender flushes the history.
 #[inline(always)]
 fn add(key: &RecentKey, sender: &Ip, first: u32, service: u32, time_ns: u64) {
-    let is_known = is_known_sender(sender, key.netns);
+    // A socket's sender may be the cookie of its namespace. Only a dropped packet can have such a
+    // source address.
+    let is_socket = sender.is_multicast() && key.verdict != FlowVerdict::DROPPED;
+    let is_known = is_socket || is_known_sender(sender, key.netns);
     if !admit_to_history(key, sender, is_known, service, time_ns) {
         return;
     }

@@ -3,8 +3,8 @@
 //! TCP sockets of this node report their own connections, and only learn their backend here.
 
 use skep_abi::{
-    ConfigFlags, FlowEvent, FlowVerdict, KernelLayout, Metric, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
-    REASON_RESET, Tuple,
+    ConfigFlags, FlowEvent, FlowVerdict, Ip, KernelLayout, Metric, PROTO_SCTP, PROTO_TCP,
+    PROTO_UDP, REASON_RESET, Tuple,
 };
 use skep_global::global;
 use skep_logic::{Client, IpHeader, Packet as _, TCP_RST, TCP_SYN, copy};
@@ -85,11 +85,12 @@ pub fn note_drop(skb: u64, layout: &KernelLayout, traced: &mut Traced) -> bool {
         return false;
     };
 
-    if !has_socket(flow) {
+    // A client repeats its packets.
+    if !has_socket(flow) && is_new_flow(flow) {
         event.service = service.id;
         event.verdict = FlowVerdict::DROPPED;
         note_no_backend(event);
-        publish(event);
+        publish(event, None);
     }
     true
 }
@@ -104,8 +105,8 @@ pub fn note_no_backend(event: &mut FlowEvent) {
 
 /// Keeps an event in the history, and reports it to watchers.
 #[inline(always)]
-pub fn publish(event: &mut FlowEvent) {
-    keep_connection(event);
+pub fn publish(event: &mut FlowEvent, socket: Option<&Ip>) {
+    keep_connection(event, socket);
     if is_on(ConfigFlags::WATCHED) {
         report(event);
     }
@@ -173,7 +174,7 @@ fn report_connection(traced: &mut Traced, reason: u32) {
         // As in Skep's own network, the client's node reports other connections. Anyone can cause
         // refusals, by scanning ports.
         if reason == 0 {
-            keep_connection(event);
+            keep_connection(event, None);
         }
         return;
     }
@@ -181,7 +182,7 @@ fn report_connection(traced: &mut Traced, reason: u32) {
     if reason == 0 {
         add_stat(event.service, FLOW, 0);
     }
-    publish(event);
+    publish(event, None);
 }
 
 #[global]
@@ -203,9 +204,10 @@ fn describe_connection(traced: &mut Traced, reason: u32) {
     };
 }
 
-/// Keeps an event in the history.
+/// Keeps an event in the history. Nothing checks the source addresses of another CNI's pods, so a
+/// socket's event is charged to `socket`, the cookie of its network namespace.
 #[inline(always)]
-pub fn keep_connection(event: &mut FlowEvent) {
+pub fn keep_connection(event: &mut FlowEvent, socket: Option<&Ip>) {
     let service = event.service;
     if event.verdict == FlowVerdict::FORWARDED {
         // The programs of chained pods keep their flows.
@@ -216,7 +218,7 @@ pub fn keep_connection(event: &mut FlowEvent) {
         event.service = 0;
     }
     // Tracing programs may not read the coarse clock.
-    keep_event(event, &event.src, now_ns());
+    keep_event(event, socket.unwrap_or(&event.src), now_ns());
     event.service = service;
 }
 

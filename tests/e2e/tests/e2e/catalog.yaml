@@ -11,7 +11,7 @@
 #   check     a part of each finding of `skep net check`, by reason; others must be notes
 #   observed  the reason of the failed flow beside kube-proxy, if it does not follow from `reason`
 #   needs_skep
-#             true if the fault cannot be planted beside kube-proxy, where there is only IPv4
+#             true if the fault or its finding needs IPv6, or a part of Skep that an observer lacks
 #
 # NODE_ONE and ADDRESS_ONE are the clients' node, and NODE_TWO and ADDRESS_TWO the servers'.
 
@@ -507,6 +507,7 @@ sections:
     reason: http_500
     check: {ServiceNotFound: www}
   - fault: The backend has the pod's port instead of the Service's
+    needs_skep: true
     ingress: {rules: [{host: shop.test, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: <8080|80>}}}}]}}]}
     connect: client http://shop.test/
     reason: http_500

@@ -74,6 +74,15 @@ fn start(name: String) -> Result<Stage<Upstream>> {
     let addresses = [address(&nodes[0])?, address(&nodes[1])?];
     let mut shared = Catalog::parse(Variant::Working).shared;
     shared.retain(|object| object["apiVersion"] == "v1");
+    shared.push(json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "IngressClass",
+        "metadata": {
+            "name": "other",
+            "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"},
+        },
+        "spec": {"controller": "example.com/other"},
+    }));
     Stage::set_up(cluster, nodes, addresses, &shared)
 }
 

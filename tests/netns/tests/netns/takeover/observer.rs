@@ -1,9 +1,10 @@
 //! What a node reports while kube-proxy serves it.
 
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
+use skep_abi::RECENT_PER_MINUTE_MAX;
 use skep_bpf::{
     Datapath, FlowEvent, FlowEvents, FlowVerdict, FlowWatch, Metric, TrafficMeter, reason_name,
 };
@@ -224,6 +225,8 @@ fn kube_proxys_rejection_of_a_service_without_backends_counts_once() {
     );
     let socket = datagrams_at(client, 0, (EMPTY, 81).into());
     socket.send(b"x").unwrap();
+    // The first attempt may only return the error of the earlier datagram.
+    socket.send(b"x").or_else(|_| socket.send(b"x")).unwrap();
     expect(
         &world,
         &mut events,
@@ -240,6 +243,27 @@ fn kube_proxys_rejection_of_a_service_without_backends_counts_once() {
         describe(&world, &event),
         "10.42.0.2 > 10.96.0.11:82 unknown_port"
     );
+}
+
+#[test]
+fn packets_with_the_address_of_a_pod_do_not_hide_its_connections() {
+    let (world, _events) = watched();
+    let [victim, server, other] = [0, 1, 2].map(|number| &world.pods[number]);
+    let address = format!("{}/32", victim.address);
+    let borrowed = other.netns.ip(&["addr", "add", &address, "dev", "eth0"]);
+    borrowed.unwrap();
+    let bind = || UdpSocket::bind((victim.address, 0));
+    let socket = other.netns.enter(bind).unwrap().unwrap();
+    socket.set_ttl(1).unwrap();
+    for port in 1..=3 * RECENT_PER_MINUTE_MAX as u16 {
+        socket.send_to(b"x", (server.address, port)).unwrap();
+    }
+    assert!(counter(&world, Metric::FlowNotKept) > 0);
+
+    fail_to_connect(&victim.netns, (server.address, 81).into());
+    let kernel = world.datapath().inspect();
+    let history = kernel.recent_flows(Duration::MAX, &all_flows()).unwrap();
+    assert!(history.iter().any(|it| reason_name(it.0.reason) == "reset"));
 }
 
 #[test]
