@@ -10,6 +10,7 @@ mod env_file;
 mod generated;
 mod host_path;
 mod image;
+mod index;
 mod link;
 mod local;
 mod metrics;
@@ -29,7 +30,7 @@ mod usage;
 use std::collections::HashSet;
 use std::fs;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
@@ -54,6 +55,10 @@ use crate::pod::PodKey;
 use plugin::{MountRequest, PLUGINS, records};
 
 const SETGID: u32 = 0o2000;
+/// The mode of the directories that lead to a volume.
+const DIR_MODE: u32 = 0o750;
+/// In a pod's directory: the links to its block devices.
+const DEVICES_DIR: &str = "volumeDevices";
 
 /// Why a volume cannot be set up. The pod's event shows the text.
 #[derive(Debug, thiserror::Error)]
@@ -117,7 +122,7 @@ pub(crate) async fn mount_all(
     key: &PodKey,
     trigger: Trigger,
 ) -> Result<(), Error> {
-    make_dir(&context.options.pod_dir(&key.uid), 0o755)?;
+    index::ensure(&context.options.pod_dir(&key.uid))?;
     // An ephemeral container may start during an update.
     let _alone = context.mounting.lock(&key.uid).await;
     let used = used_volumes(pod);
@@ -178,8 +183,7 @@ async fn mount_volume(
     // An ephemeral container's volume is first mounted in an update. A failure leaves a record too.
     let unfinished = pod_dir.join(format!("{}.mounting", volume.name));
     let is_update = trigger != Trigger::Start;
-    let mounted =
-        plugin::find(&pod_dir, &volume.name).filter(|_| is_update && !unfinished.exists());
+    let mounted = index::find(&pod_dir, &volume.name).filter(|_| is_update && !unfinished.exists());
     if mounted
         .as_ref()
         .is_some_and(|(plugin, _)| !plugin.is_updated())
@@ -193,12 +197,12 @@ async fn mount_volume(
     let failed = |reason: &str| Error::set_up(&volume.name, reason);
     let plugin = PLUGINS.iter().find(|plugin| plugin.supports(&source));
     let plugin = plugin.ok_or_else(|| failed("this kind of volume is not supported"))?;
-    if source.is_block() && !plugin.supports_block() {
+    if source.is_block() && plugin.devices_dir().is_none() {
         return Err(failed(
             "this kind of volume does not support volumeMode Block",
         ));
     }
-    let record = records(&pod_dir, *plugin).join(&volume.name);
+    let record = index::insert(&pod_dir, pod, &source, *plugin)?;
     let request = MountRequest {
         context,
         pod,
@@ -225,19 +229,14 @@ pub(crate) async fn unmount_all(context: &SharedContext, pod_dir: &Path) -> Resu
     // Subpaths are mounts of files in the volumes, so they go first.
     mount::remove(&pod_dir.join("volume-subpaths")).await?;
     for plugin in PLUGINS {
-        let records = records(pod_dir, plugin);
-        for record in fs::read_dir(&records).into_iter().flatten().flatten() {
-            metrics::timed(
-                plugin,
-                "volume_unmount",
-                plugin.unmount(context, &record.path()),
-            )
-            .await?;
+        for record in plugin::list(pod_dir, plugin) {
+            metrics::timed(plugin, "volume_unmount", plugin.unmount(context, &record)).await?;
         }
-        remove_empty(&records)?;
+        remove_empty(&records(pod_dir, plugin))?;
     }
     // The directory of an unknown volume plugin may hold data that must be kept.
-    remove_empty(&pod_dir.join("volumes"))
+    remove_empty(&pod_dir.join("volumes"))?;
+    index::remove(pod_dir).await
 }
 
 fn remove_empty(dir: &Path) -> Result<(), Error> {
@@ -262,6 +261,14 @@ fn make_dir(path: &Path, mode: u32) -> Result<(), Error> {
         set_mode(path, mode)?;
     }
     Ok(())
+}
+
+/// Creates a directory and its missing parents, all with [`DIR_MODE`].
+fn make_private_dirs(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(DIR_MODE)
+        .create(path)
 }
 
 /// Creates the missing directories of `relative` in a volume that only the kubelet writes. They get

@@ -1,12 +1,14 @@
 //! Volumes of CSI drivers, in claims and in the pod's own spec.
 //!
 //! The record is a directory with the file `volume.json`, which names the driver and the volume,
-//! and with the mount of the driver.
+//! and with the mount of the driver. A block device is published outside the pod's directory, which
+//! links to it. All paths that drivers see are the kubelet's, as is the file `vol_data.json`.
 
 mod attachment;
 mod expand;
 mod request;
 mod staging;
+mod vol_data;
 
 use std::collections::HashMap;
 use std::fs;
@@ -20,14 +22,18 @@ use skep_csi::v1;
 use skep_csi::v1::volume_usage::Unit;
 
 use super::claim::Source;
-use super::plugin::{MountRequest, VolumePlugin};
+use super::plugin::{self, MountRequest, VolumePlugin};
 use super::usage::{Amounts, Usage};
-use super::{Error, blocking, file, ownership};
+use super::{DEVICES_DIR, Error, blocking, file, link, make_private_dirs, ownership};
 use crate::context::SharedContext;
+use crate::kubelet_dir;
 use request::Volume;
 pub(crate) use staging::run as release_volumes;
 
 const TARGET: &str = "mount";
+const RECORD_FILE: &str = "volume.json";
+/// In the kubelet's directory: the parent of staged volumes and of block devices.
+const PLUGIN_DIR: &str = "plugins/kubernetes.io/csi";
 /// This file exists while the driver has refused every `NodePublishVolume`, or has not received
 /// one. A driver may refuse to unpublish such a volume too, which must not block the pod's
 /// deletion.
@@ -43,6 +49,9 @@ struct Record {
     volume_handle: String,
     /// The volume is attached to the node, and must not be detached while it is mounted.
     is_attached: bool,
+    /// The name of a block device's PersistentVolume, which is a part of its paths.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    device: Option<String>,
 }
 
 impl VolumePlugin for Csi {
@@ -58,8 +67,9 @@ impl VolumePlugin for Csi {
                 .is_some_and(|spec| spec.csi.is_some())
     }
 
-    fn supports_block(&self) -> bool {
-        true
+    fn devices_dir(&self) -> Option<&'static str> {
+        // `volumeDevices` has only links.
+        Some("plugins")
     }
 
     fn is_updated(&self) -> bool {
@@ -77,7 +87,7 @@ impl VolumePlugin for Csi {
     }
 
     fn host_path(&self, record: &Path) -> PathBuf {
-        record.join(TARGET)
+        Record::read(record).map_or_else(|| record.join(TARGET), |stored| stored.target(record))
     }
 
     fn usage<'a>(
@@ -121,18 +131,75 @@ impl VolumePlugin for Csi {
 
 impl Record {
     fn read(dir: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(dir.join("volume.json")).ok()?).ok()
+        serde_json::from_slice(&fs::read(dir.join(RECORD_FILE)).ok()?).ok()
     }
 
     fn write(&self, dir: &Path) -> std::io::Result<()> {
-        fs::create_dir_all(dir)?;
-        skep_durable::write(&dir.join("volume.json"), &serde_json::to_vec(self)?, 0o644)
+        make_private_dirs(dir)?;
+        skep_durable::write(&dir.join(RECORD_FILE), &serde_json::to_vec(self)?, 0o644)
+    }
+
+    /// Where the driver publishes the volume for the pod with the record `dir`.
+    fn target(&self, dir: &Path) -> PathBuf {
+        let pod_dir = pod_dir(dir);
+        let root_dir = pod_dir.ancestors().nth(2).unwrap_or(pod_dir);
+        match self.publish_dir(root_dir) {
+            Some(parent) => parent.join(pod_dir.file_name().unwrap_or_default()),
+            None => dir.join(TARGET),
+        }
+    }
+
+    /// The directory in which a block device is published for each pod.
+    fn publish_dir(&self, root_dir: &Path) -> Option<PathBuf> {
+        let name = self.device.as_ref()?;
+        Some(devices_dir(root_dir).join("publish").join(name))
     }
 
     /// The volume's unique name, as in the Node's status.
     fn unique_name(&self) -> String {
         format!("{}^{}", self.driver, self.volume_handle)
     }
+}
+
+/// The directory of the pod with this record.
+fn pod_dir(record: &Path) -> &Path {
+    record.ancestors().nth(3).unwrap_or(record)
+}
+
+/// The parent of the block devices' paths.
+fn devices_dir(root_dir: &Path) -> PathBuf {
+    root_dir.join(PLUGIN_DIR).join(DEVICES_DIR)
+}
+
+/// The link in a pod's directory to the block device with this record.
+fn device_link(record: &Path) -> PathBuf {
+    let links = pod_dir(record)
+        .join(DEVICES_DIR)
+        .join(plugin::kind_dir(&Csi));
+    links.join(record.file_name().unwrap_or_default())
+}
+
+/// Whether this record is among those of block devices.
+fn is_device(record: &Path) -> bool {
+    plugin::device_records(pod_dir(record), &Csi).as_deref() == record.parent()
+}
+
+/// Creates the files that the kubelet has for a volume before the driver publishes it.
+fn prepare_target(
+    request: &MountRequest<'_>,
+    volume: &Volume,
+    record: &Record,
+) -> Result<(), Error> {
+    let root_dir = &request.context.options.root_dir;
+    let Some(parent) = record.publish_dir(root_dir) else {
+        let written = vol_data::write(&request.record, &vol_data::of_mount(request, volume));
+        return written.map_err(file("cannot describe the volume in", &request.record));
+    };
+
+    make_private_dirs(&parent).map_err(file("cannot create directory", &parent))?;
+    // Agents in pods follow the link.
+    let target = kubelet_dir::to_pod(root_dir, &record.target(&request.record));
+    link::ensure(&device_link(&request.record), &target)
 }
 
 async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
@@ -146,6 +213,7 @@ async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
         driver: volume.driver.clone(),
         volume_handle: volume.handle.clone(),
         is_attached: volume.is_attached,
+        device: is_device(&request.record).then(|| request.source.name().to_owned()),
     };
     let staging = (driver.stages && !volume.is_ephemeral)
         .then(|| staging::path(&context.options.root_dir, &record));
@@ -154,7 +222,7 @@ async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
         .as_ref()
         .map(|staging| driver.path(root_dir, staging))
         .unwrap_or_default();
-    let target = request.record.join(TARGET);
+    let target = record.target(&request.record);
     if !request.is_mounted || volume.republishes {
         let publish_context = match volume.is_attached {
             true => attachment::wait(context, &volume).await?,
@@ -167,6 +235,9 @@ async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
         record.write(&request.record).map_err(unrecorded)?;
         if is_unpublished {
             fs::write(&marker, "").map_err(unrecorded)?;
+        }
+        if !request.is_mounted {
+            prepare_target(request, &volume, &record).map_err(crate::chain)?;
         }
         if record.is_attached {
             attachment::report(context).await?;
@@ -213,14 +284,9 @@ async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
     }
     if request.is_mounted && Record::read(&request.record).is_some_and(|it| it != record) {
         // The driver's attach requirement has changed.
-        let dirs = [
-            Some(request.record.as_path()),
-            staging.as_deref().and_then(Path::parent),
-        ];
-        let written = dirs
-            .into_iter()
-            .flatten()
-            .try_for_each(|dir| record.write(dir));
+        let staged = staging.map(|_| staging::record_dir(root_dir, &record));
+        let mut dirs = std::iter::once(&request.record).chain(&staged);
+        let written = dirs.try_for_each(|dir| record.write(dir));
         written.map_err(|error| format!("cannot record the volume: {error}"))?;
         attachment::report(context).await?;
     }
@@ -250,7 +316,7 @@ async fn usage(context: &SharedContext, dir: &Path) -> Option<Usage> {
         Some(staging::path(&context.options.root_dir, &record)).filter(|staging| staging.exists());
     let request = v1::NodeGetVolumeStatsRequest {
         volume_id: record.volume_handle.clone(),
-        volume_path: driver.path(root_dir, &dir.join(TARGET)),
+        volume_path: driver.path(root_dir, &record.target(dir)),
         staging_target_path: staging
             .map(|staging| driver.path(root_dir, &staging))
             .unwrap_or_default(),
@@ -284,7 +350,7 @@ async fn usage(context: &SharedContext, dir: &Path) -> Option<Usage> {
 async fn unmount(context: &SharedContext, record: &Record, dir: &Path) -> Result<(), String> {
     // Only the driver can remove a mount that it has left behind.
     let is_clean = || {
-        fs::remove_dir(dir.join(TARGET))
+        fs::remove_dir(record.target(dir))
             .err()
             .is_none_or(|error| error.kind() == ErrorKind::NotFound)
     };
@@ -295,7 +361,7 @@ async fn unmount(context: &SharedContext, record: &Record, dir: &Path) -> Result
     let _alone = context.drivers.lock(&record.unique_name()).await;
     let unpublish = v1::NodeUnpublishVolumeRequest {
         volume_id: record.volume_handle.clone(),
-        target_path: driver.path(&context.options.root_dir, &dir.join(TARGET)),
+        target_path: driver.path(&context.options.root_dir, &record.target(dir)),
     };
     driver
         .driver
@@ -310,13 +376,8 @@ fn records(root_dir: &Path) -> impl Iterator<Item = (PathBuf, Record)> {
         .into_iter()
         .flatten()
         .flatten();
-    let volumes = pods.flat_map(|pod| {
-        fs::read_dir(super::plugin::records(&pod.path(), &Csi))
-            .into_iter()
-            .flatten()
-            .flatten()
-    });
-    volumes.filter_map(|volume| Some((volume.path(), Record::read(&volume.path())?)))
+    let volumes = pods.flat_map(|pod| plugin::list(&pod.path(), &Csi));
+    volumes.filter_map(|dir| Record::read(&dir).map(|record| (dir, record)))
 }
 
 /// The attached volumes that are mounted, as the Node's status lists them.
@@ -334,16 +395,21 @@ pub(crate) fn volumes_in_use(root_dir: &Path) -> Vec<String> {
 
 /// Removes a record whose volume is not mounted any more. Never deletes what is in a directory.
 fn remove(record: &Path) -> std::io::Result<()> {
-    let target = record.join(TARGET);
+    let target = Csi.host_path(record);
     match target.symlink_metadata() {
         Ok(found) if found.is_dir() => fs::remove_dir(&target)?,
         // The target path of a block device.
         Ok(_) => fs::remove_file(&target)?,
         Err(_) => {}
     }
+    let link = device_link(record);
+    if is_device(record) && link.is_symlink() {
+        fs::remove_file(link)?;
+    }
     for name in [
         UNPUBLISHED,
-        "volume.json",
+        vol_data::FILE,
+        RECORD_FILE,
         "volume.json.new",
         "volume.json.tmp",
     ] {

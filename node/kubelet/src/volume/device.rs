@@ -1,4 +1,4 @@
-//! File systems that the node's `mount` command mounts: those of block devices, and NFS.
+//! File systems that the node's `mount` command mounts: those of block devices, NFS, and binds.
 
 use std::path::Path;
 use std::process::Output;
@@ -7,7 +7,7 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 
 use super::plugin::MountRequest;
-use super::{Error, blocking, file, make_dir, mount};
+use super::{Error, blocking, file, make_private_dirs, mount};
 
 /// Only one device is formatted at a time, so that none is formatted twice.
 static FORMATTING: Mutex<()> = Mutex::const_new(());
@@ -24,25 +24,27 @@ pub(super) async fn mount(
         ensure_file_system(device, kind, request.source.is_read_only()).await
     };
     formatted.map_err(|reason| Error::set_up(name, reason))?;
-    mount_at_record(&device.display().to_string(), kind, request).await
+    mount_at_record(&device.display().to_string(), kind, &[], request).await
 }
 
-/// Mounts a file system at the request's record, with the volume's options.
+/// Mounts a file system at the request's record, with `flags` and the volume's options.
 pub(super) async fn mount_at_record(
     what: &str,
     kind: &str,
+    flags: &[&str],
     request: &MountRequest<'_>,
 ) -> Result<(), Error> {
     let record = request.record.clone();
     let source = request.source;
     let is_mounted = blocking(move || {
-        make_dir(&record, 0o750)?;
+        make_private_dirs(&record).map_err(file("cannot create directory", &record))?;
         mount::is_mounted(&record).map_err(file("cannot find what is mounted at", &record))
     });
     if is_mounted.await? {
         return Ok(());
     }
-    let mut options = source.mount_options();
+    let mut options = Vec::from_iter(flags.iter().map(ToString::to_string));
+    options.extend(source.mount_options());
     if source.is_read_only() {
         options.push("ro".to_owned());
     }

@@ -1,19 +1,17 @@
-//! Records that are symlinks to a host path. The target is never touched.
-//!
-//! A symlink is used instead of a bind mount, so that removing the pod's directory cannot delete
-//! the volume's data or unmount anything on the host.
+//! Symlinks in a pod's directory, such as records that lead to a host path. The target is never
+//! touched.
 
 use std::fs;
 use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use super::{Error, blocking, file};
+use super::{Error, blocking, file, make_private_dirs};
 
 /// Makes `record` a link to `target`, unless it exists.
 pub(super) fn ensure(record: &Path, target: &Path) -> Result<(), Error> {
     if let Some(parent) = record.parent() {
-        fs::create_dir_all(parent).map_err(file("cannot create directory", parent))?;
+        make_private_dirs(parent).map_err(file("cannot create directory", parent))?;
     }
     match symlink(target, record) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {

@@ -1,5 +1,5 @@
-//! `local`: a directory or a block device of the node. Directories and raw block devices are
-//! symlinked. The file system of a device is mounted.
+//! `local`: a directory or a block device of the node. Directories and the file systems of
+//! devices are mounted at the record, where backup agents read them. Raw devices are symlinked.
 
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use super::claim::Source;
 use super::plugin::{MountRequest, VolumePlugin};
 use super::usage::{Usage, of_file_system};
-use super::{Error, blocking, device, link, mount, ownership};
+use super::{DEVICES_DIR, Error, blocking, device, link, mount, ownership};
 use crate::context::SharedContext;
 
 pub(super) struct Local;
@@ -28,8 +28,8 @@ impl VolumePlugin for Local {
             .is_some_and(|spec| spec.local.is_some())
     }
 
-    fn supports_block(&self) -> bool {
-        true
+    fn devices_dir(&self) -> Option<&'static str> {
+        Some(DEVICES_DIR)
     }
 
     fn mount<'a>(&'a self, request: &'a MountRequest<'_>) -> BoxFuture<'a, Result<(), Error>> {
@@ -89,6 +89,9 @@ async fn ensure(request: &MountRequest<'_>) -> Result<(), Error> {
             .filter(|kind| !kind.is_empty())
             .unwrap_or("ext4");
         device::mount(&path, kind, request).await?;
+    } else if !is_device && !request.record.is_symlink() {
+        // A pod of an earlier version keeps its link.
+        device::mount_at_record(&local.path, "none", &["bind"], request).await?;
     }
     let group = request
         .fs_group()

@@ -7,9 +7,9 @@ use std::time::Instant;
 use k8s_openapi::api::core::v1::Pod;
 use skep_telemetry::{Buckets, Component, Histograms, Sample, labels, write_metric};
 
-use super::Error;
 use super::claim::Source;
-use super::plugin::{self, PLUGINS, VolumePlugin};
+use super::plugin::{PLUGINS, VolumePlugin};
+use super::{Error, index};
 use crate::context::Context;
 
 static OPERATIONS: LazyLock<Histograms> = LazyLock::new(|| {
@@ -75,7 +75,7 @@ pub(crate) fn write_volume_counts(text: &mut String, context: &Context, pods: &[
             .iter()
             .flat_map(|spec| spec.volumes.iter().flatten())
         {
-            let recorded = plugin::find(&pod_dir, &volume.name).map(|(plugin, _)| plugin);
+            let recorded = index::find(&pod_dir, &volume.name).map(|(plugin, _)| plugin);
             let source = Source {
                 volume,
                 claim: None,

@@ -72,6 +72,9 @@ pub(super) async fn unmount(path: &Path) -> Result<(), Error> {
     blocking(move || {
         let unmounted = is_mounted(&path).and_then(|is_mounted| {
             if is_mounted {
+                // Otherwise what the host has mounted in a bound directory is unmounted there too.
+                let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
+                mount(None::<&str>, &path, None::<&str>, private, None::<&str>)?;
                 umount2(&path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
             }
             fs::remove_dir(&path)

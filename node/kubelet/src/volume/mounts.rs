@@ -8,7 +8,7 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeMount};
 use skep_cri::{receives_mounts, v1};
 
-use super::{Error, claim, file, plugin, subpath};
+use super::{Error, claim, file, index, make_private_dirs, subpath};
 use crate::budget::Budget;
 use crate::config::message_path;
 use crate::env::{by_name, expand};
@@ -34,8 +34,8 @@ pub(crate) struct MountInput<'a> {
 /// message.
 pub(crate) fn container_mounts(input: &MountInput<'_>) -> Result<Vec<v1::Mount>, Error> {
     let mut mounts = Vec::new();
-    for (index, mount) in input.container.volume_mounts.iter().flatten().enumerate() {
-        mounts.push(volume_mount(input, index, mount)?);
+    for (position, mount) in input.container.volume_mounts.iter().flatten().enumerate() {
+        mounts.push(volume_mount(input, position, mount)?);
     }
     let plain = |container_path: &str, host_path: &Path| v1::Mount {
         container_path: container_path.to_owned(),
@@ -56,7 +56,7 @@ pub(crate) fn container_mounts(input: &MountInput<'_>) -> Result<Vec<v1::Mount>,
     }
     let message = message_file(input.pod_dir, &input.container.name, input.attempt);
     if let Some(parent) = message.parent() {
-        fs::create_dir_all(parent).map_err(file("cannot create directory", parent))?;
+        make_private_dirs(parent).map_err(file("cannot create directory", parent))?;
     }
     fs::write(&message, "").map_err(file("cannot create file", &message))?;
     super::set_mode(&message, 0o666)?;
@@ -76,7 +76,7 @@ pub(crate) fn container_devices(input: &MountInput<'_>) -> Result<Vec<v1::Device
         .flatten()
         .map(|device| {
             let (plugin, record) =
-                plugin::find(input.pod_dir, &device.name).ok_or_else(|| Error::Mount {
+                index::find(input.pod_dir, &device.name).ok_or_else(|| Error::Mount {
                     container: input.container.name.clone(),
                     mount: device.device_path.clone(),
                     reason: format!("volume {} is not mounted", device.name),
@@ -122,7 +122,7 @@ pub(crate) fn message_file(pod_dir: &Path, container: &str, attempt: u32) -> std
 
 fn volume_mount(
     input: &MountInput<'_>,
-    index: usize,
+    position: usize,
     mount: &VolumeMount,
 ) -> Result<v1::Mount, Error> {
     let refuse = |reason: String| Error::Mount {
@@ -130,7 +130,7 @@ fn volume_mount(
         mount: mount.mount_path.clone(),
         reason,
     };
-    let mounted = plugin::find(input.pod_dir, &mount.name);
+    let mounted = index::find(input.pod_dir, &mount.name);
     let (plugin, record) =
         mounted.ok_or_else(|| refuse(format!("volume {} is not mounted", mount.name)))?;
     let mut host_path = plugin.host_path(&record);
@@ -145,9 +145,9 @@ fn volume_mount(
         let target = input
             .pod_dir
             .join("volume-subpaths")
-            .join(&mount.name)
+            .join(record.file_name().unwrap_or_default())
             .join(container)
-            .join(index.to_string());
+            .join(position.to_string());
         subpath::bind(&host_path, &sub_path, &target)
             .map_err(|error| refuse(format!("failed to prepare subPath {sub_path}: {error}")))?;
         host_path = target;

@@ -28,6 +28,7 @@ impl VolumePlugin for Nfs {
             device::mount_at_record(
                 &format!("{}:{}", source.server, source.path),
                 "nfs",
+                &[],
                 request,
             )
             .await

@@ -1,5 +1,6 @@
 //! The volume plugin trait, and the table of plugins.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use futures::FutureExt as _;
@@ -37,8 +38,9 @@ pub(super) static PLUGINS: [&dyn VolumePlugin; 10] = [
 /// A kind of volume, like upstream's volume plugins.
 ///
 /// Each mounted volume has a record in its pod's directory, at `volumes/kubernetes.io~KIND/NAME`: a
-/// directory or a link. A restarted kubelet knows nothing else when it has to unmount the volume,
-/// so `mount` makes the record before anything that `unmount` must undo.
+/// directory or a link, which [`super::index`] names. A restarted kubelet knows nothing else when
+/// it has to unmount the volume, so `mount` makes the record before anything that `unmount` must
+/// undo.
 pub(super) trait VolumePlugin: Send + Sync {
     /// The kind in the record's path, as upstream names it.
     fn name(&self) -> &'static str;
@@ -56,9 +58,10 @@ pub(super) trait VolumePlugin: Send + Sync {
         self.is_generated()
     }
 
-    /// Whether containers can use the volume as a block device.
-    fn supports_block(&self) -> bool {
-        false
+    /// The directory that takes the place of `volumes` for block devices. `None` if containers
+    /// cannot use the volume as one.
+    fn devices_dir(&self) -> Option<&'static str> {
+        None
     }
 
     /// Mounts the volume, or updates it.
@@ -119,19 +122,24 @@ impl MountRequest<'_> {
     }
 }
 
-/// The directory that holds the records of one kind of volume.
-pub(super) fn records(pod_dir: &Path, plugin: &dyn VolumePlugin) -> PathBuf {
-    pod_dir
-        .join("volumes")
-        .join(format!("kubernetes.io~{}", plugin.name()))
+/// The name of a kind's directories.
+pub(super) fn kind_dir(plugin: &dyn VolumePlugin) -> String {
+    format!("kubernetes.io~{}", plugin.name())
 }
 
-/// The kind and the record of a mounted volume.
-pub(super) fn find(pod_dir: &Path, name: &str) -> Option<(&'static dyn VolumePlugin, PathBuf)> {
-    let records = PLUGINS
-        .iter()
-        .map(|plugin| (*plugin, records(pod_dir, *plugin).join(name)));
-    records
-        .into_iter()
-        .find(|(_, record)| record.symlink_metadata().is_ok())
+/// The directory that holds the records of one kind of volume.
+pub(super) fn records(pod_dir: &Path, plugin: &dyn VolumePlugin) -> PathBuf {
+    pod_dir.join("volumes").join(kind_dir(plugin))
+}
+
+/// The directory that holds the records of one kind's block devices.
+pub(super) fn device_records(pod_dir: &Path, plugin: &dyn VolumePlugin) -> Option<PathBuf> {
+    Some(pod_dir.join(plugin.devices_dir()?).join(kind_dir(plugin)))
+}
+
+/// The records of one kind's volumes and block devices.
+pub(super) fn list(pod_dir: &Path, plugin: &dyn VolumePlugin) -> Vec<PathBuf> {
+    let dirs = std::iter::once(records(pod_dir, plugin)).chain(device_records(pod_dir, plugin));
+    let entries = dirs.flat_map(fs::read_dir).flatten().flatten();
+    entries.map(|entry| entry.path()).collect()
 }

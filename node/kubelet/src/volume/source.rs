@@ -15,8 +15,8 @@ use serde::de::DeserializeOwned;
 use skep_https::ClusterTrust;
 
 use super::payload::Credential;
-use super::plugin::{self, MountRequest};
-use super::{Error, Trigger};
+use super::plugin::MountRequest;
+use super::{Error, Trigger, index};
 use crate::budget::Budget;
 use crate::cache::Kind;
 use crate::context::Context;
@@ -211,7 +211,7 @@ pub(crate) fn has_stale_token(pod: &Pod, pod_dir: &Path, trust: &ClusterTrust) -
             let wanted =
                 projections.filter_map(|projection| projection.service_account_token.as_ref());
             let files = wanted.filter_map(|wanted| {
-                Some(plugin::find(pod_dir, &volume.name)?.1.join(&wanted.path))
+                Some(index::find(pod_dir, &volume.name)?.1.join(&wanted.path))
             });
             files
                 .filter_map(|file| std::fs::read(file).ok())

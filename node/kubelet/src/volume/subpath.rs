@@ -12,6 +12,8 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, mkdirat};
 
+use super::make_private_dirs;
+
 /// Bind-mounts `volume/sub_path` at `target`. Missing directories are created with the mode of the
 /// volume.
 pub(crate) fn bind(volume: &Path, sub_path: &str, target: &Path) -> io::Result<()> {
@@ -38,10 +40,10 @@ pub(crate) fn bind(volume: &Path, sub_path: &str, target: &Path) -> io::Result<(
     skep_cri::remove_tree(target)?;
     match target.parent() {
         Some(parent) if !is_dir => {
-            fs::create_dir_all(parent)?;
+            make_private_dirs(parent)?;
             File::create(target)?;
         }
-        _ => fs::create_dir_all(target)?,
+        _ => make_private_dirs(target)?,
     }
     mount(
         Some(source.as_str()),

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use skep_cri::tree_usage;
 
 use super::claim::claim_name;
-use super::plugin;
+use super::index;
 use crate::context::SharedContext;
 use crate::pod::PodKey;
 
@@ -90,7 +90,7 @@ pub(crate) async fn usage(context: &SharedContext, pod: &Pod) -> Vec<VolumeUsage
         .iter()
         .flat_map(|spec| spec.volumes.iter().flatten())
         .map(async |volume| {
-            let (plugin, record) = plugin::find(&pod_dir, &volume.name)?;
+            let (plugin, record) = index::find(&pod_dir, &volume.name)?;
             let context = context.clone();
             let path = record.clone();
             let measurements = &context.clone().measurements;

@@ -266,6 +266,22 @@ async fn volumes_of_a_driver_are_staged_once_and_published_for_each_pod() {
         "kept\n"
     );
 
+    // Drivers take the volume's name from the target path, or from the file beside it.
+    let uid = api.get("pods", "ns", "stays").unwrap()["metadata"]["uid"].clone();
+    let pod_dir = root.join("pods").join(uid.as_str().unwrap());
+    let dir = pod_dir.join("volumes/kubernetes.io~csi/pv-data");
+    assert!(dir.join("mount/file").exists());
+    let described = std::fs::read(dir.join("vol_data.json")).unwrap();
+    let described: Value = serde_json::from_slice(&described).unwrap();
+    assert_eq!(
+        [
+            &described["specVolID"],
+            &described["driverName"],
+            &described["volumeHandle"]
+        ],
+        ["pv-data", NAME, "a"]
+    );
+
     // This driver would also refuse to unpublish the volume.
     api.put("pods", pod("refused", "true", &more));
     api.wait("the driver refuses", |_| {

@@ -146,6 +146,13 @@ async fn what_pods_write_to_claims_stays() {
             .filter(|pod| pod["status"]["phase"] == "Running")
     })
     .await;
+    // A backup agent sees only the pods' directory, so no link may lead out of it.
+    let uid = api.get("pods", "ns", "stays").unwrap()["metadata"]["uid"].clone();
+    let pod_dir = root.join("pods").join(uid.as_str().unwrap());
+    let mounted = pod_dir.join("volumes/kubernetes.io~local-volume/pv-local");
+    assert!(!mounted.is_symlink() && mounted.join("deep/er/file").exists());
+    let device = pod_dir.join("volumeDevices/kubernetes.io~local-volume/pv-raw");
+    assert_eq!(std::fs::read_link(device).unwrap(), Path::new(&raw.0));
     kubelet.stop().await;
     let kubelet = site.kubelet(&api);
     begin_delete(&api, "stays");

@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(500);
 
 /// The name of the VolumeAttachment of a volume on a node.
-fn name(volume: &Volume, node: &str) -> String {
+pub(super) fn name(volume: &Volume, node: &str) -> String {
     let digest = Sha256::digest(format!("{}{}{node}", volume.handle, volume.driver));
     format!(
         "csi-{}",

@@ -107,12 +107,17 @@ impl Volume {
         self.apply(driver.map(|driver| driver.spec).unwrap_or_default())
     }
 
-    fn apply(&mut self, driver: CSIDriverSpec) -> Result<(), String> {
-        let lifecycle = if self.is_ephemeral {
+    /// The volume's mode, as in a CSIDriver's `volumeLifecycleModes`.
+    pub(super) fn lifecycle(&self) -> &'static str {
+        if self.is_ephemeral {
             "Ephemeral"
         } else {
             "Persistent"
-        };
+        }
+    }
+
+    fn apply(&mut self, driver: CSIDriverSpec) -> Result<(), String> {
+        let lifecycle = self.lifecycle();
         let supported = driver.volume_lifecycle_modes.unwrap_or_default();
         let is_supported = supported.iter().any(|mode| mode == lifecycle)
             || (supported.is_empty() && !self.is_ephemeral);
@@ -239,11 +244,11 @@ impl Volume {
 
 /// The id of a volume in the pod's own spec.
 fn ephemeral_handle(request: &MountRequest<'_>) -> String {
-    let key = request.key;
-    let digest = Sha256::digest(format!(
-        "{}{}{}",
-        request.source.volume.name, key.namespace, key.uid
-    ));
+    // Earlier versions derived it differently.
+    if let Some(record) = super::Record::read(&request.record) {
+        return record.volume_handle;
+    }
+    let digest = Sha256::digest(format!("{}{}", request.key.uid, request.source.volume.name));
     format!(
         "csi-{}",
         digest

@@ -11,36 +11,55 @@ use skep_csi::v1;
 use tokio_util::sync::CancellationToken;
 
 use super::request::Volume;
-use super::{Record, attachment, request};
+use super::{PLUGIN_DIR, RECORD_FILE, Record, attachment, devices_dir, request, vol_data};
 use crate::context::SharedContext;
 use crate::csi::Registered;
+use crate::volume::make_private_dirs;
 use crate::volume::plugin::MountRequest;
 
-const DIR: &str = "plugins/kubernetes.io/csi";
 const RETRY: Duration = Duration::from_secs(30);
 
-/// A volume's staging path. The record is beside it.
+/// A volume's staging path.
 pub(super) fn path(root_dir: &Path, record: &Record) -> PathBuf {
+    match device(root_dir, record) {
+        Some(name) => devices_dir(root_dir).join("staging").join(name),
+        None => file_system_dir(root_dir, record).join("globalmount"),
+    }
+}
+
+/// The directory of a staged volume's record.
+pub(super) fn record_dir(root_dir: &Path, record: &Record) -> PathBuf {
+    match device(root_dir, record) {
+        Some(name) => devices_dir(root_dir).join(name).join("data"),
+        None => file_system_dir(root_dir, record),
+    }
+}
+
+/// The name of a block device, unless an earlier version has staged it like a file system.
+fn device<'a>(root_dir: &Path, record: &'a Record) -> Option<&'a str> {
+    let name = record.device.as_deref()?;
+    (!file_system_dir(root_dir, record).exists()).then_some(name)
+}
+
+fn file_system_dir(root_dir: &Path, record: &Record) -> PathBuf {
     let digest: String = Sha256::digest(&record.volume_handle)
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect();
-    root_dir
-        .join(DIR)
-        .join(&record.driver)
-        .join(digest)
-        .join("globalmount")
+    root_dir.join(PLUGIN_DIR).join(&record.driver).join(digest)
 }
 
 /// The records of these volumes, with their directories.
 pub(super) fn records(root_dir: &Path) -> impl Iterator<Item = (PathBuf, Record)> {
-    let drivers = fs::read_dir(root_dir.join(DIR))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let volumes =
-        drivers.flat_map(|driver| fs::read_dir(driver.path()).into_iter().flatten().flatten());
-    volumes.filter_map(|volume| Some((volume.path(), Record::read(&volume.path())?)))
+    let children = |dir: PathBuf| {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path())
+    };
+    let file_systems = children(root_dir.join(PLUGIN_DIR)).flat_map(children);
+    let devices = children(devices_dir(root_dir)).map(|dir| dir.join("data"));
+
+    let dirs = file_systems.chain(devices);
+    dirs.filter_map(|dir| Record::read(&dir).map(|record| (dir, record)))
 }
 
 /// Stages a volume, unless it is already staged.
@@ -52,10 +71,15 @@ pub(super) async fn stage(
     (record, staging): (&Record, &Path),
 ) -> Result<(), String> {
     let root_dir = &request.context.options.root_dir;
-    let made = staging
-        .parent()
-        .map_or(Ok(()), |dir| record.write(dir))
-        .and_then(|()| fs::create_dir_all(staging));
+    let dir = record_dir(root_dir, record);
+    let data = match record.device {
+        Some(_) => vol_data::of_device(request, volume),
+        None => vol_data::of_staged(volume),
+    };
+    let made = record
+        .write(&dir)
+        .and_then(|()| vol_data::write(&dir, &data))
+        .and_then(|()| make_private_dirs(staging));
     made.map_err(|error| format!("cannot create {}: {error}", staging.display()))?;
     let stage = v1::NodeStageVolumeRequest {
         volume_id: volume.handle.clone(),
@@ -69,7 +93,7 @@ pub(super) async fn stage(
     let is_refused = staged.as_ref().is_err_and(skep_csi::Error::is_refusal);
     if is_refused && !request.is_mounted && users(root_dir, record) <= 1 {
         // There is nothing to unmount.
-        forget(staging);
+        forget(root_dir, record);
     }
     staged.map_err(|error| format!("attacher.MountDevice failed to stage volume: {error}"))
 }
@@ -81,12 +105,21 @@ fn users(root_dir: &Path, record: &Record) -> usize {
         .count()
 }
 
-fn forget(staging: &Path) {
+fn forget(root_dir: &Path, record: &Record) {
+    let staging = path(root_dir, record);
+    let dir = record_dir(root_dir, record);
     // The driver may have removed it.
-    let _ = fs::remove_dir(staging);
-    if let Some(dir) = staging.parent().filter(|_| !staging.exists()) {
-        let _ = fs::remove_file(dir.join("volume.json"));
-        let _ = fs::remove_dir(dir);
+    let _ = fs::remove_dir(&staging);
+    if staging.exists() {
+        return;
+    }
+
+    for name in [vol_data::FILE, RECORD_FILE] {
+        let _ = fs::remove_file(dir.join(name));
+    }
+    let _ = fs::remove_dir(&dir);
+    if let Some(name) = &record.device {
+        let _ = fs::remove_dir(devices_dir(root_dir).join(name));
     }
 }
 
@@ -108,7 +141,10 @@ pub(super) async fn release(context: &SharedContext, record: &Record) -> Result<
             let unstaged = driver.driver.unstage(unstage).await;
             unstaged.map_err(|error| format!("attacher.UnmountDevice failed: {error}"))?;
         }
-        forget(&staging);
+        forget(root_dir, record);
+        if let Some(dir) = record.publish_dir(root_dir) {
+            let _ = fs::remove_dir(dir);
+        }
     }
     if record.is_attached {
         attachment::report(context).await?;
