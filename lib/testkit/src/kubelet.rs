@@ -60,6 +60,28 @@ impl Drop for SharedMount {
     }
 }
 
+/// Creates the parent of the kubelet's `kubepods` in every hierarchy. In the node's own, the
+/// kubelet would remove Skep's pods as orphans.
+fn create_cgroup_root(host: &str) -> Result<String> {
+    let root = Path::new("/sys/fs/cgroup");
+    let hierarchies = fs::read_dir(root)?.flatten().map(|entry| entry.path());
+    let nodes = hierarchies
+        .chain([root.to_owned()])
+        .map(|hierarchy| hierarchy.join(format!("skep-{host}")));
+
+    for node in nodes.filter(|node| node.exists()) {
+        let own = node.join("peer");
+        fs::create_dir_all(&own)?;
+        // A new cpuset of cgroup v1 is empty.
+        for name in ["cpuset.cpus", "cpuset.mems"] {
+            if let Ok(inherited) = fs::read(node.join(name)) {
+                fs::write(own.join(name), inherited)?;
+            }
+        }
+    }
+    Ok(format!("/skep-{host}/peer"))
+}
+
 impl Kubelet {
     /// Returns when its Node is ready.
     ///
@@ -103,7 +125,7 @@ impl Kubelet {
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",
             "containerRuntimeEndpoint": format!("unix://{}", socket.display()),
-            "cgroupRoot": format!("/skep-{host}"),
+            "cgroupRoot": create_cgroup_root(&host)?,
             "failCgroupV1": false,
             "failSwapOn": false,
             "port": 10260,

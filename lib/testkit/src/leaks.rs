@@ -81,13 +81,13 @@ fn find(node: &str, state: &Path, mut ip: Command, pods: &str) -> Result<Vec<Str
     };
 
     let mut paths = Vec::new();
-    for dir in [state.join("pods"), cgroup.join("pods")] {
-        paths.extend(
-            fs::read_dir(dir)?
-                .flatten()
-                .map(|entry| entry.path())
-                .filter(|path| path.is_dir()),
-        );
+    // An earlier version has its pods' cgroups in `pods`.
+    let classes = ["kubepods/burstable", "kubepods/besteffort"].map(|name| cgroup.join(name));
+    let parents = ["pods", "kubepods"].map(|name| cgroup.join(name));
+    for dir in parents.iter().chain(&classes).chain([&state.join("pods")]) {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        let children = entries.map(|entry| entry.path());
+        paths.extend(children.filter(|path| path.is_dir() && !classes.contains(path)));
     }
     paths.extend(
         mounts()

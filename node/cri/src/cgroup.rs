@@ -182,6 +182,25 @@ impl Cgroups {
             .iter()
             .try_for_each(|hierarchy| remove_tree(&hierarchy.dir(cgroup)))
     }
+
+    /// Whether any hierarchy has `cgroup`.
+    #[must_use]
+    pub fn exists(&self, cgroup: &str) -> bool {
+        let mut hierarchies = self.hierarchies.iter();
+        hierarchies.any(|hierarchy| hierarchy.dir(cgroup).exists())
+    }
+
+    /// Removes `cgroup` if it exists and has no children.
+    ///
+    /// # Errors
+    /// It holds processes.
+    pub fn remove_if_empty(&self, cgroup: &str) -> Result<(), CgroupError> {
+        let is_empty = |hierarchy: &Hierarchy| children(&hierarchy.dir(cgroup)).is_empty();
+        if self.exists(cgroup) && self.hierarchies.iter().all(is_empty) {
+            self.remove(cgroup)?;
+        }
+        Ok(())
+    }
 }
 
 fn file(path: &Path, source: io::Error) -> CgroupError {

@@ -41,6 +41,8 @@ pub struct Options {
     pub state_dir: PathBuf,
     /// The node's cgroup, from the root of each hierarchy, such as `/skep-NAME`.
     pub cgroup: String,
+    /// The path by which containerd reaches `containerd/state`, where it mounts containers' files.
+    pub mounts_dir: PathBuf,
     /// The directory of the CNI plugins.
     pub cni_bin_dir: PathBuf,
     /// The directory of the CNI configuration.
@@ -67,6 +69,7 @@ impl Options {
         Options {
             state_dir: state_dir.to_owned(),
             cgroup: cgroup.to_owned(),
+            mounts_dir: state_dir.join("containerd/state"),
             cni_bin_dir: state_dir.join("cni/bin"),
             cni_conf_dir: state_dir.join("cni/net.d"),
             has_host_netns_dir: false,

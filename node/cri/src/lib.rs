@@ -6,7 +6,8 @@
 //! dead node left behind. [`walk_tree`] is the only way to walk a directory that a pod wrote.
 //!
 //! Invariants: this crate only kills processes that are recorded in the node's state directory or
-//! that are in its cgroup, and always by pid. A restart of the daemon never restarts containerd.
+//! that are in its cgroup or in those of its pods, and always by pid.
+//! A restart of the daemon never restarts containerd.
 //!
 //! Task: one supervisor per [`Containerd`], ended by [`Containerd::stop`] or
 //! [`Containerd::release`].
@@ -19,6 +20,7 @@ mod lost_task;
 mod metrics;
 mod mount;
 mod oci_spec;
+mod pod_cgroups;
 mod process;
 mod pull;
 mod slice;
@@ -74,6 +76,7 @@ pub use cgroup::{CgroupError, Cgroups, Hierarchy};
 pub use client::{Client, Error};
 pub use containerd::{Containerd, ContainerdError, Options, clean, import_image, kill_all};
 pub use mount::{make_shared, mounts_below, receives_mounts};
+pub use pod_cgroups::PodCgroups;
 pub use process::has_sys_resource;
 pub use slice::{CgroupDriver, child_cgroup, container_cgroup, ensure_slice, has_systemd};
 pub use tree::{TreeEntry, TreeUsage, remove_tree, tree_usage, walk_tree};

@@ -10,7 +10,7 @@ use std::time::Instant;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::config::{
     ContainerResources, POD_LEVEL, Requests, exclusive_cpus, pod_requests, qos_class, set_resources,
@@ -26,6 +26,8 @@ pub(crate) struct Allocations {
     has_static_cpus: bool,
     /// Keyed by pod UID.
     pods: Mutex<BTreeMap<String, Entry>>,
+    /// The CPU requests of all admitted Burstable pods, in millicores.
+    burstable_cpu: watch::Sender<i64>,
 }
 
 /// The resources allocated to one pod.
@@ -190,7 +192,23 @@ impl Allocations {
             pods_max,
             has_static_cpus,
             pods: Mutex::default(),
+            burstable_cpu: watch::Sender::new(0),
         }
+    }
+
+    /// Follows the CPU requests of all admitted Burstable pods, in millicores.
+    pub(crate) fn burstable_cpu(&self) -> watch::Receiver<i64> {
+        self.burstable_cpu.subscribe()
+    }
+
+    fn publish_burstable_cpu(&self, pods: &BTreeMap<String, Entry>) {
+        // BestEffort pods request nothing.
+        let burstable = pods.values().filter(|it| it.is_admitted && !it.guaranteed);
+        let sum = burstable
+            .map(|it| it.requests.cpu)
+            .fold(0, i64::saturating_add);
+        self.burstable_cpu
+            .send_if_modified(|cpu| std::mem::replace(cpu, sum) != sum);
     }
 
     /// Allocates the desired resources if they fit. Returns the pod's current allocation.
@@ -279,6 +297,7 @@ impl Allocations {
         pods.get_mut(uid)
             .into_iter()
             .for_each(|entry| entry.is_admitted = true);
+        self.publish_burstable_cpu(&pods);
         Ok(())
     }
 
@@ -358,6 +377,7 @@ impl Allocations {
             };
             entry.wake.notify_one();
         }
+        self.publish_burstable_cpu(pods);
         for uid in waiting {
             let message = self
                 .shortage_for_resize(pods, &uid)

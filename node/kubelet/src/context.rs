@@ -60,3 +60,19 @@ pub(crate) struct Context {
 }
 
 pub(crate) type SharedContext = Arc<Context>;
+
+impl Context {
+    /// The cgroup that a pod has, from the root of each hierarchy. `None` before its first sandbox.
+    pub(crate) fn find_pod_cgroup(&self, uid: &str) -> Option<String> {
+        let unified = self.cgroups.unified();
+        let names = self.options.pod_cgroups();
+        let mut candidates = names.candidates(uid);
+        candidates.find(|cgroup| unified.dir(cgroup).exists())
+    }
+
+    /// As [`Context::find_pod_cgroup`]. For a pod without a cgroup, a path that does not exist.
+    pub(crate) fn pod_cgroup(&self, uid: &str) -> String {
+        let missing = || self.options.pod_cgroups().of_pod("Guaranteed", uid);
+        self.find_pod_cgroup(uid).unwrap_or_else(missing)
+    }
+}

@@ -19,9 +19,10 @@
 //! containers and probes. One each for node status, the Lease, eviction, the Service watch, events,
 //! log rotation, driver registration, device plugin registration, each device plugin, each DRA
 //! driver's device health, the pod resources API, the shared CPU pool, unused CSI volumes, CA
-//! rotation, node shutdown, the cache, each cached object, and the HTTPS server. Channels: a
-//! bounded event queue, which drops on overflow; a watch channel with the desired state of each
-//! pod; a [`tokio::sync::Notify`] that wakes each worker.
+//! rotation, node shutdown, the cache, each cached object, the QoS classes' cgroups, and the HTTPS
+//! server. Channels: a bounded event queue, which drops on overflow; watch channels with the
+//! desired state of each pod, and with the CPU requests of Burstable pods; a
+//! [`tokio::sync::Notify`] that wakes each worker.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
@@ -49,6 +50,7 @@ mod pod;
 mod pod_records;
 mod pools;
 mod probe;
+mod qos;
 mod quantity;
 mod rotation;
 mod server;

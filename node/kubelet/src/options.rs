@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use axum::Router;
 use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use skep_cri::PodCgroups;
 use skep_https::{ClusterTrust, ServerTls};
 use tokio::sync::watch;
 
@@ -110,6 +111,8 @@ pub struct Options {
     pub pod_cidrs: Vec<String>,
     /// The directory of `pods/` (volumes) and the plugins' sockets. Must be an absolute path.
     pub root_dir: PathBuf,
+    /// The directory in which the cache of API objects is mounted.
+    pub cache_parent: PathBuf,
     /// The directory of `pods/` (logs) and `containers/` (links to them). Pods that mount
     /// `/var/log` get this one.
     pub logs_dir: PathBuf,
@@ -119,9 +122,10 @@ pub struct Options {
     pub manifests_dir: PathBuf,
     /// Validates static pod manifests.
     pub check_pod: CheckPod,
-    /// The node's directory in every cgroup hierarchy, for example `/skep-demo`. Pods are in
-    /// `pods/pod<uid>` below it.
+    /// The node's directory in every cgroup hierarchy, for example `/skep-demo`.
     pub cgroup_parent: String,
+    /// Whether `kubepods` is at the root of each hierarchy, instead of below `cgroup_parent`.
+    pub has_root_cgroup: bool,
     /// Space for the logs of deleted pods, in bytes. The oldest are removed first.
     pub kept_logs_bytes: u64,
     /// The runtime's CRI socket.
@@ -187,6 +191,7 @@ impl Options {
         let node_name = node_name.into();
         Self {
             cgroup_parent: format!("/skep-{node_name}"),
+            has_root_cgroup: false,
             node_name,
             node_ip,
             second_node_ip: None,
@@ -195,6 +200,7 @@ impl Options {
             check_pod: |_| Ok(Vec::new()),
             logs_dir: root_dir.join("logs"),
             redirects: BTreeMap::new(),
+            cache_parent: root_dir.clone(),
             root_dir,
             kept_logs_bytes: 0,
             cri_socket,
@@ -248,13 +254,17 @@ impl Options {
             .join(format!("{namespace}_{name}_{uid}"))
     }
 
-    /// The pod's cgroup, relative to the hierarchies' mount points.
-    pub(crate) fn pod_cgroup(&self, uid: &str) -> String {
-        skep_cri::child_cgroup(&self.pods_cgroup(), &format!("pod{uid}"))
+    /// The names of the pods' cgroups.
+    pub(crate) fn pod_cgroups(&self) -> PodCgroups {
+        if self.has_root_cgroup {
+            PodCgroups::at_root(&self.cgroup_parent)
+        } else {
+            PodCgroups::below(&self.cgroup_parent)
+        }
     }
 
-    /// The parent of all pods' cgroups.
+    /// The ancestor of all pods' cgroups.
     pub(crate) fn pods_cgroup(&self) -> String {
-        skep_cri::child_cgroup(&self.cgroup_parent, "pods")
+        self.pod_cgroups().all().to_owned()
     }
 }

@@ -37,7 +37,7 @@ use crate::probe::ProbeCounts;
 use crate::userns::IdRanges;
 use crate::volume::{Measurements, PodCertificates, TrustBundles};
 use crate::watches::Watches;
-use crate::{log, plugins, rotation, server, shutdown, volume};
+use crate::{log, plugins, qos, rotation, server, shutdown, volume};
 
 /// Runs the kubelet until `stop`, with its own watches. Containers keep running when it exits, and
 /// the next kubelet adopts them.
@@ -69,21 +69,18 @@ pub async fn run_with(
         "root_dir {} is not absolute",
         options.root_dir.display()
     );
-    let own = [
-        "pods",
-        "plugins",
-        "plugins_registry",
-        "device-plugins",
-        "pod-resources",
+    // Pod Secrets and logs are stored below these, with file modes meant for users in containers.
+    let private = ["pods", "plugins", "plugins_registry", "pod-resources"];
+    let private = private.map(|dir| options.root_dir.join(dir));
+    let private = private.into_iter().chain([options.pod_logs_dir()]);
+    let public = [
+        options.root_dir.join("device-plugins"),
+        options.log_links_dir(),
     ];
-    let own = own.map(|dir| options.root_dir.join(dir));
-    for dir in own
-        .into_iter()
-        .chain([options.pod_logs_dir(), options.log_links_dir()])
-    {
-        // Pod Secrets and logs are stored below, with file modes meant for users inside containers.
+    let modes = private.map(|dir| (dir, 0o750));
+    for (dir, mode) in modes.chain(public.map(|dir| (dir, 0o755))) {
         let created = std::fs::create_dir_all(&dir)
-            .and_then(|()| std::fs::set_permissions(&dir, Permissions::from_mode(0o750)));
+            .and_then(|()| std::fs::set_permissions(&dir, Permissions::from_mode(mode)));
         created.with_context(|| format!("cannot create {}", dir.display()))?;
     }
     // CSI drivers in pods mount volumes there.
@@ -116,7 +113,7 @@ pub async fn run_with(
     let _guard = stop.clone().drop_guard();
     let recorder = Recorder::spawn(client.clone(), &options.node_name, stop.clone());
     let uid = watch::Sender::new(String::new());
-    let cache = Cache::open(&options.root_dir, client.clone(), stop.clone())
+    let cache = Cache::open(&options.cache_parent, client.clone(), stop.clone())
         .context("open the cache of API objects")?;
     let context = context(options, client, recorder, cache, &machine, uid.subscribe())?;
     let _end_device_lists = context.devices.plugins.stop.clone().drop_guard();
@@ -218,6 +215,9 @@ impl Tasks {
             stop.run_until_cancelled(devices::cpus::reconcile(context))
                 .await;
             stop.cancelled().await;
+        });
+        self.spawn("qos-cgroups", |context, stop| {
+            stop.run_until_cancelled_owned(qos::run(context))
         });
         let workers = pods.clone();
         self.spawn("pods", move |context, stop| {
@@ -375,7 +375,7 @@ fn enforce_reservations(context: &Context, machine: &MachineInfo) -> anyhow::Res
         &context.cgroups,
         &context.options.pods_cgroup(),
         &limits,
-        None,
+        pids_max(),
     ) {
         tracing::warn!(
             error,
@@ -383,6 +383,18 @@ fn enforce_reservations(context: &Context, machine: &MachineInfo) -> anyhow::Res
         );
     }
     Ok(())
+}
+
+/// The number of tasks that the kernel allows.
+fn pids_max() -> Option<u32> {
+    let read = |name: &str| {
+        let text = std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?;
+        text.trim().parse().ok()
+    };
+    ["pid_max", "threads-max"]
+        .into_iter()
+        .filter_map(read)
+        .min()
 }
 
 /// Asks the runtime for its name, and sends it the pod CIDR, for network plugins that it configures

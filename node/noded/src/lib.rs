@@ -15,6 +15,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
+mod alias;
 mod heartbeat;
 mod host_paths;
 mod inhibitor;
@@ -340,6 +341,7 @@ fn kubelet_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Opti
         pod_cidrs: options.pod_cidrs.iter().map(ToString::to_string).collect(),
         second_node_ip: options.node_ips.get(1).copied(),
         cgroup_parent: options.cgroup(),
+        has_root_cgroup: options.has_root_cgroup(),
         labels: options.labels.clone(),
         logs_dir: options.logs_dir(),
         redirects: options.redirects(),
@@ -362,6 +364,7 @@ fn kubelet_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Opti
             .clone()
             .unwrap_or_else(|| options.state_dir.join("manifests")),
         check_pod: options.check_pod,
+        cache_parent: options.state_dir.clone(),
         ..skep_kubelet::Options::new(
             options.name.clone(),
             options
@@ -369,7 +372,7 @@ fn kubelet_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Opti
                 .first()
                 .copied()
                 .unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
-            options.state_dir.clone(),
+            options.kubelet_dir(),
             cri_socket,
         )
     }
@@ -390,12 +393,15 @@ pub fn clean(state_dir: &Path, name: &str) -> Result<()> {
     // Stop the slice first: containerd's files can only be removed once nothing runs.
     let cgroups = skep_cri::Cgroups::detect()?;
     let slice = CgroupDriver::Systemd.node_cgroup(name);
+    let cgroup = CgroupDriver::Cgroupfs.node_cgroup(name);
+    for cgroup in [&slice, &cgroup] {
+        host_paths::end_pods(state_dir, cgroup, &cgroups)?;
+    }
     cgroups
         .kill(&slice)
         .and_then(|()| cgroups.remove(&slice))
         .context("stop the node's slice")?;
-    skep_cri::clean(state_dir, &CgroupDriver::Cgroupfs.node_cgroup(name))
-        .context("stop what the node left running")?;
+    skep_cri::clean(state_dir, &cgroup).context("stop what the node left running")?;
     skep_bpf::detach_all(&skep_bpf::pin_dir(name)).context("detach the datapath")?;
     skep_localvolume::remove_devices(&volumes_dir(state_dir))
         .context("remove the volumes' loop devices")?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use skep_cri::{CgroupDriver, Cgroups, Client, Containerd, v1};
+use skep_cri::{CgroupDriver, Cgroups, Client, Containerd, PodCgroups, v1};
 use skep_network::NodeNetwork;
 use skep_observe::InspectService;
 
@@ -61,10 +61,13 @@ impl Node {
             self.options.cgroup()
         };
         let cgroup = self.cgroups.unified().dir(&cgroup);
-        let pods_cgroup = self.cgroups.unified().dir(&self.options.cgroup());
+        let pods_cgroup = self.cgroups.unified().dir(&self.pods_ancestor());
         self.inspect = Some(self.network.open(client, &cgroup, &pods_cgroup).await?);
         if self.options.host_paths {
-            host_paths::claim(&self.options, Path::new("/"))?;
+            let pods = self.pod_cgroups();
+            let is_empty = |cgroup| self.cgroups.processes(cgroup).is_empty();
+            let is_idle = is_empty(pods.all()) && is_empty(pods.former());
+            host_paths::claim(&self.options, Path::new("/"), is_idle)?;
         } else {
             host_paths::release(&self.options.state_dir, Path::new("/"))?;
         }
@@ -86,6 +89,23 @@ impl Node {
         )
     }
 
+    fn pod_cgroups(&self) -> PodCgroups {
+        if self.options.has_root_cgroup() {
+            PodCgroups::at_root(&self.options.cgroup())
+        } else {
+            PodCgroups::below(&self.options.cgroup())
+        }
+    }
+
+    /// The cgroup by which the datapath tells pods from the host's own containers.
+    fn pods_ancestor(&self) -> String {
+        if self.options.has_root_cgroup() {
+            self.pod_cgroups().all().to_owned()
+        } else {
+            self.options.cgroup()
+        }
+    }
+
     fn enter_cgroup(&mut self) -> Result<()> {
         let cgroup = self.options.cgroup();
         self.former_cgroup = own_cgroup()?;
@@ -94,8 +114,7 @@ impl Node {
             "/".clone_into(&mut self.former_cgroup);
         }
         self.cgroups.ensure(&cgroup)?;
-        self.cgroups
-            .ensure(&skep_cri::child_cgroup(&cgroup, "pods"))?;
+        self.cgroups.ensure(self.pod_cgroups().all())?;
         // Connections of the daemon to Services are translated too.
         self.cgroups.join_unified(&format!("{cgroup}/daemon"), 0)?;
         Ok(())
@@ -180,6 +199,13 @@ impl Node {
                 .join_unified(&former_cgroup, 0)
                 .context("leave the node's cgroup"),
         );
+        if self.options.host_paths {
+            let state_dir = &self.options.state_dir;
+            keep_first_error(
+                &mut outcome,
+                host_paths::end_pods(state_dir, &cgroup, &self.cgroups),
+            );
+        }
         if unknown {
             let state_dir = &self.options.state_dir;
             keep_first_error(

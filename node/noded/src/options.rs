@@ -232,6 +232,11 @@ impl Options {
         self.cgroup_driver.node_cgroup(&self.name)
     }
 
+    /// Whether the pods are in `/kubepods`. The programs must then run for the whole machine.
+    pub(crate) fn has_root_cgroup(&self) -> bool {
+        self.host_paths && self.serve_host
+    }
+
     /// The cluster's names and addresses that the node knows, as a value for `NO_PROXY`.
     pub(crate) fn no_proxy(&self) -> String {
         let ranges = self
@@ -257,6 +262,7 @@ impl Options {
             cni_bin_dir: cni.bin_dir,
             cni_conf_dir: cni.conf_dir,
             has_host_netns_dir: self.host_paths,
+            mounts_dir: self.runtime_mounts_dir(),
             ..skep_cri::Options::new(&self.state_dir, &self.cgroup(), &self.sandbox_image)
         }
     }

@@ -120,7 +120,7 @@ fn count_node(fleet: &Fleet, node: &str) -> Result<Vec<(String, u64)>> {
         .map(|entry| entry.path());
     let cgroups = hierarchies
         .chain(["/sys/fs/cgroup".into()])
-        .map(|root| root.join(format!("skep-{node}/pods")));
+        .map(|root| root.join(format!("skep-{node}/kubepods")));
     let counts = [
         ("interfaces", ip(&["link"])?),
         ("routes", ip(&["-4", "route"])?),

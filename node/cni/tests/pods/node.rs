@@ -179,7 +179,7 @@ pub(crate) fn sandbox_config(place: &Place, name: &str) -> v1::PodSandboxConfig 
             .collect(),
         log_directory: place.state_dir.join("logs").to_string_lossy().into_owned(),
         linux: Some(v1::LinuxPodSandboxConfig {
-            cgroup_parent: format!("{}/pods/pod{name}", place.cgroup),
+            cgroup_parent: format!("{}/kubepods/pod{name}", place.cgroup),
             ..v1::LinuxPodSandboxConfig::default()
         }),
         ..v1::PodSandboxConfig::default()

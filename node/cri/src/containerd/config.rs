@@ -32,7 +32,7 @@ pub(super) fn render(options: &Options, host: Host) -> String {
     let cri = "plugins.\"io.containerd.grpc.v1.cri\"";
     let mut out = String::from("# The node overwrites this file at each start.\nversion = 2\n");
     put(&mut out, "root", &path(&base.join("root")));
-    put(&mut out, "state", &path(&base.join("state")));
+    put(&mut out, "state", &path(&options.mounts_dir));
     // These plugins do not work in our directory or are not needed, and would only write errors to
     // the log.
     let unused = ["aufs", "btrfs", "devmapper", "zfs"]

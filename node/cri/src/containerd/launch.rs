@@ -190,10 +190,12 @@ impl Launch {
         self.dir.join(BUNDLES).join(id).try_exists().unwrap_or(true)
     }
 
-    /// Kills every process in the cgroups of containerd and of the pods.
+    /// Kills every process in the cgroups of containerd and of the pods below the node's.
     pub(super) fn end_containers(&self) -> Result<(), ContainerdError> {
+        let pods = crate::PodCgroups::below(&self.options.cgroup);
         let parts = [
-            crate::child_cgroup(&self.options.cgroup, "pods"),
+            pods.all().to_owned(),
+            pods.former().to_owned(),
             format!("{}/containerd", self.options.cgroup),
         ];
         parts

@@ -23,6 +23,7 @@ pub(crate) fn sandbox_config(
     pod: &Pod,
     key: &PodKey,
     attempt: u32,
+    cgroup_parent: String,
     options: &Options,
     host: &ResolvConf,
 ) -> v1::PodSandboxConfig {
@@ -82,7 +83,7 @@ pub(crate) fn sandbox_config(
         labels,
         annotations: for_runtime(&pod.metadata.annotations),
         linux: Some(v1::LinuxPodSandboxConfig {
-            cgroup_parent: options.pod_cgroup(&key.uid),
+            cgroup_parent,
             security_context: Some(v1::LinuxSandboxSecurityContext {
                 namespace_options: Some(security::namespaces(spec)),
                 run_as_user: context.run_as_user.map(|value| v1::Int64Value { value }),

@@ -100,7 +100,15 @@ impl Manager {
     async fn check(&mut self) -> Result<(), skep_cri::Error> {
         let now = Instant::now();
         let mut current = readings(&self.context.options.root_dir);
-        let of_pods = cgroup_memory(&self.context.cgroups, &self.context.options.pods_cgroup());
+        let names = self.context.options.pod_cgroups();
+        let mut of_pods = cgroup_memory(&self.context.cgroups, names.all());
+        // Pods that ran during an upgrade use the same allocatable memory.
+        let of_former = cgroup_memory(&self.context.cgroups, names.former());
+        if let Some((reading, former)) = of_pods.as_mut().zip(of_former) {
+            reading.available = reading
+                .available
+                .saturating_sub(former.total - former.available);
+        }
         current.extend(of_pods.map(|reading| (Signal::AllocatableMemoryAvailable, reading)));
         self.watch(&current, now);
         self.collect_images(&current, now).await?;

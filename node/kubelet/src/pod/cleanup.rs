@@ -19,10 +19,11 @@ pub(crate) async fn release_resources(context: &SharedContext, key: &PodKey) -> 
         .await
         .map_err(crate::chain)?;
     let cgroups = context.cgroups.clone();
-    let cgroup = context.options.pod_cgroup(&key.uid);
+    let names = context.options.pod_cgroups();
+    let uid = key.uid.clone();
     blocking(move || {
-        cgroups.kill(&cgroup).map_err(crate::chain)?;
-        crate::stats::time_cgroup("destroy", || cgroups.remove(&cgroup)).map_err(crate::chain)
+        let remove = || names.remove_pod(&cgroups, &uid);
+        crate::stats::time_cgroup("destroy", remove).map_err(crate::chain)
     })
     .await
 }

@@ -30,7 +30,7 @@ pub(crate) async fn resize(
     let old = pod_resources(&before);
     let new = pod_resources(&spec);
     let cgroups = context.cgroups.clone();
-    let parent = context.options.pod_cgroup(&key.uid);
+    let parent = context.pod_cgroup(&key.uid);
     let fits = check_memory(
         &cgroups,
         &parent,

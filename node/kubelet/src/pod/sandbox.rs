@@ -14,7 +14,7 @@ use super::features::Features;
 use super::status::Failure;
 use super::{PodKey, cgroup};
 use crate::cache::Kind;
-use crate::config::{omitted_metadata, pod_dns, pod_resources, sandbox_config};
+use crate::config::{omitted_metadata, pod_dns, pod_resources, qos_class, sandbox_config};
 use crate::context::{Context, SharedContext};
 use crate::devices;
 use crate::volume::{self, Trigger};
@@ -81,7 +81,7 @@ async fn run(
     fs::create_dir_all(&log_dir)
         .map_err(|error| failed(format!("log directory {}: {error}", log_dir.display())))?;
     let cgroups = context.cgroups.clone();
-    let cgroup = context.options.pod_cgroup(&key.uid);
+    let cgroup = cgroup_of(&context, &pod, &key);
     let pids_max = context.options.resources.pod_pids_max;
     let made = tokio::task::spawn_blocking(move || {
         crate::stats::time_cgroup("create", || {
@@ -139,7 +139,9 @@ pub(super) fn config(
     key: &PodKey,
     attempt: u32,
 ) -> v1::PodSandboxConfig {
-    let mut config = sandbox_config(pod, key, attempt, &context.options, &context.host_dns);
+    let cgroup = cgroup_of(context, pod, key);
+    let options = &context.options;
+    let mut config = sandbox_config(pod, key, attempt, cgroup, options, &context.host_dns);
     let security = config
         .linux
         .as_mut()
@@ -150,6 +152,14 @@ pub(super) fn config(
         &mut [],
     );
     config
+}
+
+/// The cgroup that the pod has, or else that of a new pod of its QoS class.
+fn cgroup_of(context: &Context, pod: &Pod, key: &PodKey) -> String {
+    context.find_pod_cgroup(&key.uid).unwrap_or_else(|| {
+        let class = pod.spec.as_ref().map_or("BestEffort", qos_class);
+        context.options.pod_cgroups().of_pod(class, &key.uid)
+    })
 }
 
 /// The runtime handler of the pod's RuntimeClass. Empty for the default one.

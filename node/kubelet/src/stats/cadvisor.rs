@@ -126,7 +126,7 @@ fn labels_of(
 fn add_pod(context: &SharedContext, pod: &Measured, rows: &mut Vec<Row>) {
     let namespace = pod.key.namespace.as_str();
     let name = pod.key.name.as_str();
-    let parent = context.options.pod_cgroup(&pod.key.uid);
+    let parent = context.pod_cgroup(&pod.key.uid);
     rows.push(Row {
         labels: labels_of(&parent, namespace, name, "", "", ""),
         cpu_ns: pod
@@ -296,7 +296,7 @@ fn write_network(text: &mut String, context: &SharedContext, measured: &[Measure
         .iter()
         .filter_map(|pod| {
             let interface = pod.stats.network.as_ref()?.default_interface.as_ref()?;
-            let id = context.options.pod_cgroup(&pod.key.uid);
+            let id = context.pod_cgroup(&pod.key.uid);
             let labels = labels_of(&id, &pod.key.namespace, &pod.key.name, "", "", "");
             let sandbox = crate::pod::container_cgroup(&id, &pod.sandbox_id);
             let packets = Packets::read(&context.cgroups, &sandbox, &interface.name);

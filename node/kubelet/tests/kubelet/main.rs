@@ -292,7 +292,7 @@ async fn pods_from_birth_to_end() {
     let pods = Cgroups::detect()
         .unwrap()
         .unified()
-        .dir(&format!("{}/pods", site.cgroup));
+        .dir(&format!("{}/kubepods/besteffort", site.cgroup));
     assert_eq!(
         std::fs::read_dir(pods)
             .unwrap()
@@ -311,7 +311,7 @@ fn setting(site: &Site, pod: &Value, files: [&str; 2]) -> String {
         .trim_start_matches("containerd://")
         .to_owned();
     let cgroup = format!(
-        "{}/pods/pod{}/{id}",
+        "{}/kubepods/pod{}/{id}",
         site.cgroup,
         pod["metadata"]["uid"].as_str().unwrap()
     );

@@ -20,7 +20,7 @@ pub(crate) async fn run(cri: &Client, cgroup: &str, name: &str, command: &[&str]
         attempt: 0,
     };
     let linux = v1::LinuxPodSandboxConfig {
-        cgroup_parent: format!("{cgroup}/pods/pod{name}"),
+        cgroup_parent: format!("{cgroup}/kubepods/pod{name}"),
         ..v1::LinuxPodSandboxConfig::default()
     };
     let sandbox = v1::PodSandboxConfig {

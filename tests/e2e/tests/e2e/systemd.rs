@@ -12,7 +12,11 @@ use skep_testkit::cluster::{PAUSE, SHARED_DISK, log_path, log_tail, read, state_
 use skep_testkit::{Netns, Process, remove_cgroup_tree, wait_until};
 
 const NAME: &str = "e2e-systemd";
-const NODE_SLICE: &str = "skep.slice/skep-e2e_systemd.slice";
+/// The mount points and file system types that kube-prometheus-stack hides from node_exporter, as
+/// far as they occur here. Only the cache of API objects is the node's own.
+const REPORTED_MOUNTS: &str = "findmnt -rno TARGET -t nonsfs,nooverlay \
+    | grep -Ev '^/(run/containerd/.+|var/lib/kubelet/.+)' \
+    | grep -E 'e2e-systemd|^/var/lib/kubelet' | sort -u";
 
 const PODS: &str = "
 apiVersion: node.k8s.io/v1
@@ -64,7 +68,7 @@ impl Machine {
             "[Unit]\nDefaultDependencies=no\nAfter=logind.service\n[Service]\nStandardError=append:{}\n\
              ExecStart={} up --name {NAME} --node-ip 198.18.0.1 --interface eth0 --sandbox-image {PAUSE} {} {} \
              --cgroup-driver systemd --runtime-handler crun=crun --pod-max-pids 77 --host-paths true \
-             --shutdown-grace-period 30s --keep\n",
+             --serve-host true --shutdown-grace-period 30s --keep\n",
             log_path(NAME).display(),
             artifacts.skep.display(),
             SHARED_DISK.join(" "),
@@ -171,14 +175,28 @@ fn pods_are_slices_that_keep_their_limits_and_end_before_the_machine() -> Result
     let uid = machine
         .kubectl(&["get", "pod", "runc", "-o", "jsonpath={.metadata.uid}"])?
         .replace('-', "_");
-    let unit = format!("skep-e2e_systemd-pods-pod{uid}.slice");
-    let slice = format!("{NODE_SLICE}/skep-e2e_systemd-pods.slice/{unit}");
+    let unit = format!("kubepods-pod{uid}.slice");
+    let slice = format!("kubepods.slice/{unit}");
+    let cgroup = machine.run("cat /proc/$(pidof sleep | sed 's/ .*//')/cgroup")?;
+    assert!(
+        cgroup.contains("/machine/kubepods.slice/kubepods-"),
+        "{cgroup}"
+    );
+    let dir = state_dir(NAME).display().to_string();
+    assert_eq!(
+        machine.run(REPORTED_MOUNTS)?,
+        format!("/var/lib/kubelet\n{dir}\n{dir}/api-cache\n")
+    );
     // systemd writes all limits again when it reloads.
     let limits = format!(
         "systemctl daemon-reload; cd /sys/fs/cgroup; \
          echo $(cat {slice}/memory.max memory/{slice}/memory.limit_in_bytes {slice}/pids.max pids/{slice}/pids.max 2>/dev/null)"
     );
     machine.wait_for("67108864 77", |machine| machine.run(&limits))?;
+    // Shares of cgroup v1, or the weights that they are mapped to.
+    let weights = "cd /sys/fs/cgroup; cat cpu/kubepods.slice/*-b*/cpu.shares 2>/dev/null \
+        || cat kubepods.slice/*-b*/cpu.weight | tr 1 2";
+    machine.wait_for("2\n2", |machine| machine.run(weights))?;
     let resize = r#"{"spec":{"containers":[{"name":"c","resources":{"limits":{"memory":"96Mi"},"requests":{"memory":"96Mi"}}}]}}"#;
     machine.kubectl(&["patch", "pod", "runc", "--subresource=resize", "-p", resize])?;
     machine.wait_for("100663296 77", |machine| machine.run(&limits))?;
@@ -212,6 +230,6 @@ fn pods_are_slices_that_keep_their_limits_and_end_before_the_machine() -> Result
     machine.wait_for("active", is_off)?;
     assert_eq!(phases(&machine)?, "Failed Terminated");
     machine.wait_for("", |machine| {
-        machine.run("systemctl list-units --quiet 'skep-*.slice'")
+        machine.run("systemctl list-units --quiet 'skep-*.slice' 'kubepods*'")
     })
 }

@@ -1,8 +1,12 @@
-//! Add-ons find logs, the runtime and CNI at the host paths that their published manifests name.
+//! Add-ons find logs, volumes, the runtime and CNI at the host paths that their manifests name.
+
+use std::process::Command;
 
 use anyhow::Result;
 use serde_json::{Value, json};
 use skep_e2e::TestCluster;
+use skep_testkit::cgroup2_root;
+use skep_testkit::cluster::read;
 
 const AGENT: &str = "
 apiVersion: v1
@@ -118,5 +122,132 @@ fn add_ons_find_the_node_at_the_usual_paths() -> Result<()> {
     })?;
     test.cluster.kubectl(&["delete", "pod", "limited"])?;
     assert!(!run(&test, "agent", "ls /var/log/containers")?.contains("limited"));
+    Ok(())
+}
+
+/// A pod with a claim for files and one for a block device. Its container exits on request.
+fn pod_with_claims(name: &str) -> String {
+    let claim = |suffix: &str, mode: &str| {
+        format!(
+            "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: {name}-{suffix}}}, \
+             spec: {{volumeMode: {mode}, accessModes: [ReadWriteOnce], \
+             resources: {{requests: {{storage: 1Mi}}}}}}}}\n---\n"
+        )
+    };
+    let pod = format!(
+        "
+apiVersion: v1
+kind: Pod
+metadata: {{name: {name}}}
+spec:
+  terminationGracePeriodSeconds: 1
+  containers:
+    - name: main
+      image: busybox:1
+      command: [sh, -c, 'echo started >>/data/log; until rm /part/exit; do sleep 1; done 2>&-']
+      resources: {{requests: {{cpu: 100m}}}}
+      volumeMounts:
+        - {{name: data, mountPath: /data}}
+        - {{name: data, mountPath: /part, subPath: part}}
+        - {{name: host, mountPath: /host, readOnly: true}}
+      volumeDevices: [{{name: raw, devicePath: /dev/raw}}]
+  volumes:
+    - {{name: data, persistentVolumeClaim: {{claimName: {name}-files}}}}
+    - {{name: raw, persistentVolumeClaim: {{claimName: {name}-raw}}}}
+    - {{name: host, hostPath: {{path: /usr/share}}}}
+"
+    );
+    format!(
+        "---\n{}{}{pod}",
+        claim("files", "Filesystem"),
+        claim("raw", "Block")
+    )
+}
+
+/// The mounts of Velero's node agent.
+const BACKUP_AGENT: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: agent}
+spec:
+  terminationGracePeriodSeconds: 1
+  containers:
+    - name: main
+      image: busybox:1
+      command: [sleep, '3600']
+      volumeMounts:
+        - {name: pods, mountPath: /host_pods, mountPropagation: HostToContainer}
+        - {name: plugins, mountPath: /var/lib/kubelet/plugins, mountPropagation: HostToContainer}
+  volumes:
+    - {name: pods, hostPath: {path: /var/lib/kubelet/pods}}
+    - {name: plugins, hostPath: {path: /var/lib/kubelet/plugins}}
+";
+
+/// If `SKEP_FORMER` names the binary of an earlier release, that one starts the first pod.
+#[test]
+fn a_backup_agent_finds_claims_and_an_upgrade_moves_none() -> Result<()> {
+    let mut test = TestCluster::start_former("e2e-claims")?;
+    let ready = [
+        "wait",
+        "--for=condition=Ready",
+        "--timeout=120s",
+        "pods",
+        "--all",
+    ];
+    let run = |test: &TestCluster, pod: &str, script: &str| {
+        test.cluster
+            .kubectl(&["exec", pod, "--", "sh", "-c", script])
+    };
+    let get = |test: &TestCluster, object: &str, path: &str| {
+        test.cluster
+            .kubectl(&["get", object, "-o", &format!("jsonpath={{{path}}}")])
+    };
+    test.apply(BACKUP_AGENT)?;
+    test.apply(&pod_with_claims("old"))?;
+    test.cluster.kubectl(&ready)?;
+    let old = get(&test, "pod/old", ".metadata.uid")?;
+    let cgroup = cgroup2_root()?.join("skep-e2e-claims");
+    let places = |test: &TestCluster| -> Result<_> {
+        let mounts = run(
+            test,
+            "agent",
+            &format!("grep {old} /proc/mounts | grep -v subpaths"),
+        )?;
+        let pattern = format!("pod{old}");
+        let cgroups = read(Command::new("find").arg(&cgroup).args(["-name", &pattern]))?;
+        Ok((mounts, cgroups))
+    };
+    let before = places(&test)?;
+
+    test.cluster.kill()?;
+    test.upgrade()?;
+    test.apply(&pod_with_claims("new"))?;
+    test.cluster.kubectl(&ready)?;
+    assert_eq!(
+        run(&test, "old", "cat /data/log; touch /part/exit")?,
+        "started\n"
+    );
+    test.wait_until("the container's second start", || {
+        run(&test, "old", "[ -b /dev/raw ] && cat /data/log")
+            .is_ok_and(|log| log == "started\nstarted\n")
+    })?;
+    assert_eq!(places(&test)?, before);
+
+    let new = get(&test, "pod/new", ".metadata.uid")?;
+    let files = get(&test, "pvc/new-files", ".spec.volumeName")?;
+    let raw = get(&test, "pvc/new-raw", ".spec.volumeName")?;
+    let restore = format!(
+        "cd /host_pods/{new}; [ -b volumeDevices/*/{raw} ] && cd volumes/*/{files}/mount \
+         && cat log && echo restored >file"
+    );
+    assert_eq!(run(&test, "agent", &restore)?, "started\n");
+    assert_eq!(run(&test, "new", "cat /data/file")?, "restored\n");
+    assert!(cgroup.join(format!("kubepods/burstable/pod{new}")).exists());
+
+    test.cluster.kubectl(&["delete", "pod", "old", "new"])?;
+    let left = "find /var/lib/kubelet/plugins/kubernetes.io ! -type d -o -name '*pvc-*'";
+    assert_eq!(run(&test, "agent", left)?, "");
+    test.cluster.kubectl(&["delete", "pod", "agent"])?;
+    assert!(!cgroup.join("pods").exists());
     Ok(())
 }
