@@ -40,10 +40,11 @@ pub(crate) enum Peer {
     /// Needs root, micromamba and a JDK.
     Clients(clients::Args),
     /// Run the same pods under Skep and a kubelet, and compare their OCI specs, what their
-    /// containers see, their status and their events. Then run histories of image pulls with
-    /// failures, rotations, outages and restarts. Needs root and micromamba.
+    /// containers see, their status and their events, and the nodes' files, mounts and cgroups.
+    /// Then run histories of image pulls with failures, rotations, outages and restarts. Needs root
+    /// and micromamba.
     Node {
-        /// `pods`, or names from xtask/src/compare/node/histories.yaml [default: all].
+        /// `layout`, `pods`, or names from xtask/src/compare/node/histories.yaml [default: all].
         parts: Vec<String>,
     },
     /// Run statsd, syslog, QUIC and a transparent proxy from Debian's packages through rollouts of

@@ -91,7 +91,8 @@ pub async fn serve(options: Options, stop: CancellationToken) -> Result<(), Erro
     let registering = Server::builder()
         .add_service(RegistrationServer::new(driver))
         .serve_with_incoming_shutdown(
-            UnixListenerStream::new(registrations),
+            // An upstream kubelet can register the driver too, as in `./x compare node`.
+            skep_devices::incoming(registrations),
             stop.cancelled_owned(),
         );
     tokio::try_join!(serving, registering)?;

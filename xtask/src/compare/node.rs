@@ -3,6 +3,7 @@
 //! differs must be listed in `node/differences.yaml`.
 
 mod history;
+mod layout;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -66,7 +67,7 @@ pub(super) fn run(program: &Path, parts: &[String]) -> Result<()> {
     let known: Vec<&str> = histories
         .keys()
         .map(String::as_str)
-        .chain(["pods"])
+        .chain(["layout", "pods"])
         .collect();
     ensure!(
         parts.iter().all(|part| known.contains(&part.as_str())),
@@ -112,6 +113,9 @@ pub(super) fn run(program: &Path, parts: &[String]) -> Result<()> {
     ];
     sides.iter().try_for_each(|side| side.create(&fleet))?;
     let mut facts = [Facts::new(), Facts::new()];
+    if is_chosen("layout") {
+        layout::run(&fleet, &peer, &sides, &mut facts)?;
+    }
     if is_chosen("pods") {
         let cases: Cases = load("pods.yaml")?;
         let pods = cases.pods();
@@ -123,7 +127,9 @@ pub(super) fn run(program: &Path, parts: &[String]) -> Result<()> {
         sides
             .iter()
             .try_for_each(|side| side.send(&fleet, "create", &objects))?;
-        facts = [sides[0].observe(&fleet)?, sides[1].observe(&fleet)?];
+        for (side, facts) in sides.iter().zip(&mut facts) {
+            facts.extend(side.observe(&fleet)?);
+        }
     }
     let ran = history::run(&mut fleet, &mut peer, &sides, &histories, &mut facts);
     ran.and(report(
@@ -335,6 +341,10 @@ impl Side {
                     list.sort_by_key(ToString::to_string);
                 }
             }
+            // Each side has its own parent of `kubepods`, and the last part is the container's ID.
+            let cgroup = text(&spec["linux"]["cgroupsPath"]);
+            let parent = cgroup.rsplit_once('/').unwrap_or_default().0;
+            spec["linux"]["cgroupsPath"] = json!(parent.split_once("/kubepods").map(|it| it.1));
             spec["linux"]["seccomp"] = spec["linux"]["seccomp"]["defaultAction"].clone();
             flatten(&format!("oci.{name}"), &spec, &mut facts);
         }

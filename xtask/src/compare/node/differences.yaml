@@ -3,8 +3,6 @@
   facts: ["* event.Normal.Created.*", "* event.Normal.Started.*", "* event.Normal.Pulled.*"]
 - reason: Since Kubernetes 1.35, the quotes in an env file are not part of the value.
   facts: ["env-file env.FILE", "env-file oci.main.process.env"]
-- reason: Skep has no cgroups for QoS classes. Each pod's cgroup is directly below that of all pods.
-  facts: ["* oci.*.linux.cgroupsPath"]
 - reason: The pause container has a seccomp profile only if the pod has one or shares its PID namespace.
   facts: ["* oci.sandbox.linux.seccomp"]
 - reason: Kubernetes 1.36 added a pod's own resources to its status.
@@ -23,3 +21,17 @@
   facts: ["pulled-volume moved-tag.*"]
 - reason: With containerd 1.6, the kubelet does not end a pull that makes no progress.
   facts: ["stalled-* stalled-pull.12"]
+- reason: Skep records a pod's volumes in files of its own, so that a container can restart without the API.
+  facts: ["layout file.pods/*/volume-names*", "layout file.*/volume.json", "layout file.pods/*/plugins/kubernetes.io~csi*"]
+- reason: Only the kubelet itself reads its markers of finished volumes and its checkpoint of devices.
+  facts: ["layout file.pods/*/plugins/kubernetes.io~empty-dir*", "* file.device-plugins/kubelet_internal_checkpoint"]
+- reason: The file of a termination message is named after the container's attempt. The kubelet's name is random.
+  facts: ["layout file.pods/*/containers/*/*"]
+- reason: The kubelet holds a raw block device open with a further mount and a loop device. Skep leaves that to the driver.
+  facts: ["layout *.plugins/kubernetes.io/csi/volumeDevices/*/dev*"]
+- reason: Skep's sockets are for root only. So are the kubelet's, since connecting needs write permission.
+  facts: ["* file.pod-resources/kubelet.sock", "* file.device-plugins/kubelet.sock"]
+- reason: Skep's node has a built-in CSI driver.
+  facts: ["* file.plugins/local.csi.skep.io*", "* file.plugins_registry/local.csi.skep.io.sock"]
+- reason: Skep keeps the logs of deleted pods within a budget. The kubelet removes them at its next garbage collection.
+  facts: ["left log.*"]
