@@ -44,7 +44,8 @@ pub(crate) enum Peer {
     /// Then run histories of image pulls with failures, rotations, outages and restarts. Needs root
     /// and micromamba.
     Node {
-        /// `layout`, `pods`, or names from xtask/src/compare/node/histories.yaml [default: all].
+        /// `layout`, `pods`, `stats`, or names from xtask/src/compare/node/histories.yaml
+        /// [default: all].
         parts: Vec<String>,
     },
     /// Run statsd, syslog, QUIC and a transparent proxy from Debian's packages through rollouts of

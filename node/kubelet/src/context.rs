@@ -20,6 +20,7 @@ use crate::kubelet_dir::Sockets;
 use crate::locks::Locks;
 use crate::pod::{Backoffs, Mirrors};
 use crate::probe::ProbeCounts;
+use crate::stats::Stats;
 use crate::userns::IdRanges;
 use crate::volume::{Measurements, PodCertificates, TrustBundles};
 
@@ -53,6 +54,7 @@ pub(crate) struct Context {
     pub(crate) mounting: Locks,
     pub(crate) measurements: Measurements,
     pub(crate) probe_counts: ProbeCounts,
+    pub(crate) stats: Stats,
     pub(crate) pulls: Pulls,
     pub(crate) providers: Providers,
     /// By pod uid and image: containers of a pod that use the same image share a back-off.

@@ -8,7 +8,7 @@ mod status;
 
 pub(crate) use lease::run as keep_lease;
 pub use lease::touch_lease;
-pub(crate) use machine::{MachineInfo, machine_usage, meminfo};
+pub(crate) use machine::{MachineInfo, meminfo};
 pub(crate) use presence::run as watch_presence;
 pub use register::PodCidrTaken;
 pub(crate) use register::run as register;

@@ -110,6 +110,18 @@ pub(crate) fn container(pod: &Pod, name: &str) -> Option<k8s_openapi::api::core:
     containers(pod).find(named).cloned().or_else(added)
 }
 
+/// The kind of a container, as the kubelet's metrics name it.
+fn container_type(pod: &Pod, name: &str) -> &'static str {
+    let mut regular = pod.spec.iter().flat_map(|spec| &spec.containers);
+    if regular.any(|own| own.name == name) {
+        "container"
+    } else if containers(pod).any(|own| own.name == name) {
+        "init_container"
+    } else {
+        "ephemeral_container"
+    }
+}
+
 /// The container whose process namespace an ephemeral container shares.
 pub(crate) fn target_of<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     let all = pod.spec.as_ref()?.ephemeral_containers.as_ref()?;

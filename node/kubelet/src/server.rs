@@ -116,9 +116,13 @@ pub(crate) async fn run(
 fn router(server: Server) -> Router {
     Router::new()
         .route("/healthz", get(stats::health))
+        .route("/healthz/{check}", get(stats::one_check))
         .route("/pods", get(pods))
+        .route("/pods/", get(pods))
         .route("/configz", get(configz::get))
         .route("/stats/summary", get(stats::summary))
+        // Datadog's agent asks with a slash.
+        .route("/stats/summary/", get(stats::summary))
         .route("/metrics", get(stats::kubelet))
         .route("/metrics/cadvisor", get(stats::containers))
         .route("/metrics/probes", get(stats::probes))

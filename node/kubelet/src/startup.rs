@@ -34,6 +34,7 @@ use crate::node::{
 use crate::options::{CredentialProviders, Options};
 use crate::pod::{Backoffs, Mirrors, PodWorkers, RUNTIME_NAME, ensure_cgroup};
 use crate::probe::ProbeCounts;
+use crate::stats::Stats;
 use crate::userns::IdRanges;
 use crate::volume::{Measurements, PodCertificates, TrustBundles};
 use crate::watches::Watches;
@@ -322,6 +323,7 @@ fn context(
             allocatable: allocatable(&options, machine),
         },
         probe_counts: ProbeCounts::default(),
+        stats: Stats::new(machine.clone()),
         pulls: Pulls::open(&options).context("read image pull records")?,
         providers: match &options.credential_providers {
             Some(CredentialProviders { config, dir }) => Providers::open(config, dir)?,

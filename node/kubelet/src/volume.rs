@@ -45,8 +45,8 @@ pub(crate) use pod_certificate::PodCertificates;
 pub(crate) use source::{fetch, has_stale_token, sources_of};
 pub(crate) use trust_bundle::TrustBundles;
 pub(crate) use usage::{
-    Amounts, Measurements, Usage, VolumeUsage, bytes_of_mounted_files, of_file_system, usage,
-    usage_of_files, usage_of_logs,
+    Amounts, Measurements, Usage, VolumeUsage, bytes_of_mounted_files, file_system_usage, usage,
+    usage_of_files,
 };
 
 use crate::context::SharedContext;

@@ -67,7 +67,7 @@ pub(super) fn run(program: &Path, parts: &[String]) -> Result<()> {
     let known: Vec<&str> = histories
         .keys()
         .map(String::as_str)
-        .chain(["layout", "pods"])
+        .chain(["layout", "pods", "stats"])
         .collect();
     ensure!(
         parts.iter().all(|part| known.contains(&part.as_str())),

@@ -9,9 +9,6 @@ use nix::sys::statvfs::statvfs;
 
 use crate::config::{Host, MemoryPolicy};
 
-/// The kernel's `USER_HZ` is 100 everywhere.
-const TICK_NS: u64 = 10_000_000;
-
 /// Properties that do not change while the machine runs.
 #[derive(Debug, Clone)]
 pub(crate) struct MachineInfo {
@@ -24,21 +21,10 @@ pub(crate) struct MachineInfo {
     pub(crate) machine_id: String,
     pub(crate) system_uuid: String,
     pub(crate) boot_id: String,
+    pub(crate) booted: Timestamp,
     pub(crate) kernel: String,
     pub(crate) os_image: String,
     pub(crate) arch: &'static str,
-}
-
-/// Machine-wide resource usage.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct MachineUsage {
-    /// CPU time since boot.
-    pub(crate) cpu_ns: u64,
-    pub(crate) used_bytes: u64,
-    /// Memory usage without inactive file pages.
-    pub(crate) working_set_bytes: u64,
-    pub(crate) memory_bytes: u64,
-    pub(crate) started: Option<Timestamp>,
 }
 
 fn line(path: &str) -> String {
@@ -70,6 +56,7 @@ impl MachineInfo {
             },
             machine_id,
             boot_id: line("/proc/sys/kernel/random/boot_id"),
+            booted: boot_time().unwrap_or_default(),
             kernel: line("/proc/sys/kernel/osrelease"),
             os_image: pretty.map_or_else(
                 || "Linux".to_owned(),
@@ -116,45 +103,10 @@ fn huge_pages() -> BTreeMap<u64, u64> {
     sizes.collect()
 }
 
-/// Reads machine-wide usage from `/proc`.
-pub(crate) fn machine_usage() -> MachineUsage {
-    let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
-    let values = |key: &str| -> Vec<u64> {
-        let line = stat.lines().find_map(|line| line.strip_prefix(key));
-        line.into_iter()
-            .flat_map(str::split_whitespace)
-            .filter_map(|value| value.parse().ok())
-            .collect()
-    };
-    let memory = |key: &str| {
-        meminfo(key)
-            .and_then(|bytes| u64::try_from(bytes).ok())
-            .unwrap_or(0)
-    };
-    let memory_bytes = memory("MemTotal:");
-    let used_bytes = memory_bytes.saturating_sub(memory("MemFree:"));
-    let started = values("btime ")
-        .first()
-        .and_then(|at| i64::try_from(*at).ok());
-    MachineUsage {
-        cpu_ns: busy_ticks(&values("cpu ")) * TICK_NS,
-        used_bytes,
-        working_set_bytes: used_bytes.saturating_sub(memory("Inactive(file):")),
-        memory_bytes,
-        started: started.and_then(|at| Timestamp::from_second(at).ok()),
-    }
-}
-
-/// The columns of `/proc/stat` are user, nice, system, idle, iowait, irq, softirq, steal, and two
-/// guest times that user and nice already include.
-fn busy_ticks(times: &[u64]) -> u64 {
-    times
-        .iter()
-        .take(8)
-        .enumerate()
-        .filter(|(index, _)| !matches!(index, 3 | 4))
-        .map(|(_, ticks)| ticks)
-        .sum()
+fn boot_time() -> Option<Timestamp> {
+    let stat = fs::read_to_string("/proc/stat").ok()?;
+    let seconds = stat.lines().find_map(|line| line.strip_prefix("btime "))?;
+    Timestamp::from_second(seconds.parse().ok()?).ok()
 }
 
 /// The lowest `oom_score_adj` that this process may set. Without `CAP_SYS_RESOURCE`, it is the

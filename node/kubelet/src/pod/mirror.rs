@@ -41,6 +41,10 @@ pub(super) fn is_mirror(pod: &Pod) -> bool {
 }
 
 impl Mirrors {
+    pub(crate) fn count(&self) -> usize {
+        self.0.lock().len()
+    }
+
     pub(super) fn insert(&self, pod: Arc<Pod>) {
         self.0.lock().insert(name_of(&pod), pod);
     }

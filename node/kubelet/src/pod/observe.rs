@@ -104,14 +104,15 @@ impl Observer {
             .map(|container| (container.id.clone(), container.clone()))
             .collect();
         self.is_current = true;
+        context.stats.track(&key.uid, runtime.clone());
         Ok(runtime)
     }
 
     /// Counts terminations, except those from before this process first saw the pod.
     fn count_terminations(&self, runtime: &Runtime, pod: &Pod) {
-        let Some(spec) = pod.spec.as_ref().filter(|_| !self.sandboxes.is_empty()) else {
+        if self.sandboxes.is_empty() {
             return;
-        };
+        }
         let is_new = |it: &&Container| {
             self.containers
                 .get(&it.id)
@@ -123,18 +124,7 @@ impl Observer {
             .filter(is_new)
             .filter_map(|container| Some((&container.name, container.exit()?)))
         {
-            let kind = if spec.containers.iter().any(|own| own.name == *name) {
-                "container"
-            } else if spec
-                .init_containers
-                .iter()
-                .flatten()
-                .any(|own| own.name == *name)
-            {
-                "init_container"
-            } else {
-                "ephemeral_container"
-            };
+            let kind = super::container_type(pod, name);
             crate::stats::count_termination(kind, exit.code, &exit.reason);
         }
     }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::sync::Arc;
+use std::time::Instant;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -122,14 +123,12 @@ async fn run(
     });
     let request = v1::RunPodSandboxRequest {
         config: Some(config),
-        runtime_handler,
+        runtime_handler: runtime_handler.clone(),
     };
-    context
-        .cri
-        .run_pod_sandbox(request)
-        .await
-        .map(drop)
-        .map_err(|error| failed(error.to_string()))
+    let began = Instant::now();
+    let started = context.cri.run_pod_sandbox(request).await;
+    crate::stats::observe_sandbox_start(runtime_handler, began.elapsed(), started.is_ok());
+    started.map(drop).map_err(|error| failed(error.to_string()))
 }
 
 /// The sandbox configuration, which is also sent with each container.

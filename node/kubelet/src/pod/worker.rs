@@ -180,6 +180,9 @@ impl Worker {
         // A sync lasts until the tasks that it has started are done.
         let mut operation = "create";
         let mut began = None;
+        if let Some(arrived) = self.arrived {
+            stats::observe_worker_start(arrived.elapsed());
+        }
         loop {
             let since = *began.get_or_insert_with(Instant::now);
             self.update_desired();
@@ -393,7 +396,7 @@ impl Worker {
         if status.phase.as_deref() != Some("Pending")
             && let Some(arrived) = self.arrived.take()
         {
-            stats::observe_pod_start(arrived.elapsed());
+            stats::observe_pod_start(&self.pod, arrived.elapsed());
         }
         if self.is_static {
             self.mirror(status);
@@ -600,6 +603,7 @@ impl Worker {
             (&sandbox.id, &sandbox.ips),
             is_first,
         );
+        let kind = super::container_type(pod, &container.name);
         let work = start::start(
             self.context.clone(),
             pod.clone(),
@@ -611,7 +615,9 @@ impl Worker {
         let volumes = OptionFuture::from((attempt > 0).then(|| self.refresh_for_restart()));
         self.spawn(name, async move {
             volumes.await;
-            work.await.err()
+            let failure = work.await.err();
+            stats::count_container_start(kind, failure.as_ref().map(|it| it.reason.as_str()));
+            failure
         });
     }
 

@@ -191,6 +191,8 @@ impl PodWorkers {
                 Some(ended) = workers.join_next(), if !workers.is_empty() => {
                     if let Ok(uid) = ended {
                         self.handles.lock().remove(&uid);
+                        self.context.stats.forget(&uid);
+                        self.context.probe_counts.forget(&uid);
                         fingerprints.retain(|key, _| key.uid != uid);
                     }
                 }

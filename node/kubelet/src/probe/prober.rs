@@ -86,12 +86,19 @@ impl Prober {
         let mut streak = Streak::default();
         loop {
             tick.tick().await;
-            let Some(is_success) = self.probe(timeout).await else {
+            let began = Instant::now();
+            let result = self.probe(timeout).await;
+            let counts = &self.context.probe_counts;
+            counts.add(
+                &self.pod,
+                &self.container.name,
+                self.kind,
+                result,
+                began.elapsed(),
+            );
+            let Some(is_success) = result else {
                 continue;
             };
-            self.context
-                .probe_counts
-                .add(&self.pod, &self.container.name, self.kind, is_success);
             let Some(verdict) = streak.note(is_success, &self.probe) else {
                 continue;
             };

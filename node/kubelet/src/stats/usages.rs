@@ -1,13 +1,15 @@
-//! Pod resource usage, for eviction ranking.
+//! Pod resource usage, for eviction. It comes from the runtime, because the cached sizes of layers
+//! would delay evictions.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::{OptionFuture, join_all};
 use k8s_openapi::api::core::v1::Pod;
 use skep_cri::v1;
 
-use super::{Measured, measure, number};
 use crate::context::SharedContext;
+use crate::pod::PodKey;
 use crate::volume;
 
 /// The usage of a running pod. Unknown values are zero.
@@ -30,6 +32,27 @@ pub(crate) struct ContainerUsage {
     pub(crate) disk: u64,
 }
 
+/// A pod with a running sandbox, and its stats from the runtime.
+struct Measured {
+    pod: Arc<Pod>,
+    key: PodKey,
+    stats: v1::LinuxPodSandboxStats,
+}
+
+impl Measured {
+    /// The containers that run, by name.
+    fn containers(&self) -> BTreeMap<&str, &v1::ContainerStats> {
+        let all = self.stats.containers.iter();
+        all.filter_map(|stats| {
+            Some((
+                stats.attributes.as_ref()?.metadata.as_ref()?.name.as_str(),
+                stats,
+            ))
+        })
+        .collect()
+    }
+}
+
 /// The usage of all pods. Disk usage is only measured on request, since it walks the files.
 ///
 /// # Errors
@@ -41,6 +64,39 @@ pub(crate) async fn usages(
 ) -> Result<Vec<PodUsage>, skep_cri::Error> {
     let measured = measure(context, pods).await?;
     Ok(join_all(measured.iter().map(|it| usage(context, it, with_disk))).await)
+}
+
+async fn measure(
+    context: &SharedContext,
+    pods: Vec<Arc<Pod>>,
+) -> Result<Vec<Measured>, skep_cri::Error> {
+    let state = Some(v1::PodSandboxStateValue {
+        state: v1::PodSandboxState::SandboxReady as i32,
+    });
+    let filter = Some(v1::PodSandboxFilter {
+        state,
+        ..v1::PodSandboxFilter::default()
+    });
+    let sandboxes = context
+        .cri
+        .list_pod_sandbox(v1::ListPodSandboxRequest { filter })
+        .await?
+        .items;
+    // In a batch request, containerd 1.6.20 returns no stats if one of them has exited.
+    let asked = sandboxes.into_iter().map(async |sandbox| {
+        let request = v1::PodSandboxStatsRequest {
+            pod_sandbox_id: sandbox.id,
+        };
+        let stats = context.cri.pod_sandbox_stats(request).await.ok()?.stats?;
+        Some((stats.attributes?.metadata?.uid, stats.linux?))
+    });
+    let mut stats: BTreeMap<String, _> = join_all(asked).await.into_iter().flatten().collect();
+    let measured = pods.into_iter().filter_map(|pod| {
+        let key = PodKey::of(&pod);
+        let stats = stats.remove(&key.uid)?;
+        Some(Measured { pod, key, stats })
+    });
+    Ok(measured.collect())
 }
 
 async fn usage(context: &SharedContext, measured: &Measured, with_disk: bool) -> PodUsage {
@@ -120,4 +176,8 @@ async fn usage(context: &SharedContext, measured: &Measured, with_disk: bool) ->
         containers,
         volumes,
     }
+}
+
+fn number(value: Option<v1::UInt64Value>) -> Option<u64> {
+    value.map(|it| it.value)
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, join_all};
@@ -17,11 +17,11 @@ use skep_cri::tree_usage;
 use super::claim::claim_name;
 use super::index;
 use crate::context::SharedContext;
-use crate::pod::PodKey;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The cache TTL of a measurement, as upstream. Some volumes have many files to count.
 const VALID: Duration = Duration::from_mins(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// For a block device, only the total is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,7 +52,14 @@ pub(crate) struct VolumeUsage {
 /// Measurements by volume record, pending or complete. A file server may hang, so a volume has at
 /// most one pending measurement.
 #[derive(Default)]
-pub(crate) struct Measurements(Mutex<HashMap<PathBuf, Answer>>);
+pub(crate) struct Measurements(Mutex<Answers>);
+
+#[derive(Default)]
+struct Answers {
+    by_path: HashMap<PathBuf, Answer>,
+    /// When the expired and failed ones were last removed.
+    swept: Option<Instant>,
+}
 
 type Answer = Shared<BoxFuture<'static, Option<(Usage, Timestamp)>>>;
 
@@ -69,12 +76,21 @@ impl Measurements {
         };
         let answer = {
             let mut answers = self.0.lock();
-            answers.retain(|_, answer| answer.peek().is_none_or(is_valid));
+            // A scrape asks for each volume, and a sweep visits each.
+            if answers
+                .swept
+                .is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL)
+            {
+                answers
+                    .by_path
+                    .retain(|_, it| it.peek().is_none_or(is_valid));
+                answers.swept = Some(Instant::now());
+            }
             let start = || {
                 let asked = tokio::spawn(async move { Some((question.await?, Timestamp::now())) });
                 asked.map(|answer| answer.ok().flatten()).boxed().shared()
             };
-            answers.entry(path).or_insert_with(start).clone()
+            answers.by_path.entry(path).or_insert_with(start).clone()
         };
         tokio::time::timeout(TIMEOUT, answer).await.ok().flatten()
     }
@@ -121,15 +137,6 @@ fn is_ephemeral(volume: &Volume) -> bool {
         .as_ref()
         .map(|dir| dir.medium.as_deref().unwrap_or_default().is_empty());
     on_disk.unwrap_or(volume.config_map.is_some())
-}
-
-/// The logs of a pod's containers.
-pub(crate) async fn usage_of_logs(context: &SharedContext, key: &PodKey) -> Option<Usage> {
-    usage_of_files(
-        context,
-        context.options.log_dir(&key.namespace, &key.name, &key.uid),
-    )
-    .await
 }
 
 /// The bytes in the files that the node mounts into a pod's containers, which these can write:
@@ -186,13 +193,16 @@ fn count(path: &Path) -> io::Result<Option<(u64, u64)>> {
     tree_usage(path).map(|usage| Some((usage.bytes, usage.inodes)))
 }
 
-/// Reads a file system's usage. Blocks if the file system hangs.
+/// Reads a file system's usage. Waits if the file system hangs.
 pub(crate) async fn of_file_system(path: &Path) -> Option<Usage> {
     let path = path.to_owned();
-    let found = tokio::task::spawn_blocking(move || statvfs(&path))
-        .await
-        .ok()?
-        .ok()?;
+    let usage = tokio::task::spawn_blocking(move || file_system_usage(&path));
+    usage.await.ok()?
+}
+
+/// As [`of_file_system`], but blocks the thread.
+pub(crate) fn file_system_usage(path: &Path) -> Option<Usage> {
+    let found = statvfs(path).ok()?;
     let amounts = |unit: u64, total: u64, free: u64, available: u64| Amounts {
         total: total.saturating_mul(unit),
         available: Some(available.saturating_mul(unit)),

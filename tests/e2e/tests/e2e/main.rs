@@ -57,6 +57,7 @@ mod schema;
 mod security;
 mod servers;
 mod services;
+mod stats;
 mod storage;
 mod streams;
 mod systemd;
