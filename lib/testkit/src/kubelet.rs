@@ -171,6 +171,8 @@ impl Kubelet {
             "-o=jsonpath={..addresses[?(@.type=='InternalIP')].address}",
         ])?;
         command.arg(format!("--node-ip={}", ips.replace(' ', ",")));
+        // Without this, cAdvisor finds no containers.
+        command.arg("--containerd").arg(&socket);
         command.args([
             "--root-dir",
             &at("peer/kubelet"),

@@ -26,6 +26,7 @@ pub mod kubelet;
 mod leaks;
 pub mod packet;
 pub mod scheduling;
+pub mod scraper;
 pub mod shared;
 
 pub use clock::Clock;

@@ -4,6 +4,7 @@
 
 mod history;
 mod layout;
+mod stats;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -112,6 +113,8 @@ pub(super) fn run(program: &Path, parts: &[String]) -> Result<()> {
         ),
     ];
     sides.iter().try_for_each(|side| side.create(&fleet))?;
+    // This part needs nodes that have run no other pods.
+    let compared = is_chosen("stats").then(|| stats::run(&fleet, &sides));
     let mut facts = [Facts::new(), Facts::new()];
     if is_chosen("layout") {
         layout::run(&fleet, &peer, &sides, &mut facts)?;
@@ -132,7 +135,7 @@ pub(super) fn run(program: &Path, parts: &[String]) -> Result<()> {
         }
     }
     let ran = history::run(&mut fleet, &mut peer, &sides, &histories, &mut facts);
-    ran.and(report(
+    ran.and(compared.unwrap_or(Ok(()))).and(report(
         &facts[0],
         &facts[1],
         &load::<Vec<Difference>>("differences.yaml")?,
