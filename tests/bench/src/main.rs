@@ -22,6 +22,7 @@ mod load;
 mod node;
 mod objects;
 mod scheduler;
+mod scrape;
 mod server;
 mod store;
 
@@ -75,6 +76,8 @@ enum Benchmark {
     Node,
     /// Scheduling throughput, compared with kube-scheduler.
     Scheduler(scheduler::Args),
+    /// CPU time of scraping a node's stats, compared with the kubelet.
+    Scrape,
     /// Store throughput and memory, compared with etcd.
     Store,
 }
@@ -146,6 +149,7 @@ fn measure(args: &Args, results: &mut Results) -> Result<()> {
         Benchmark::Scheduler(flags) => {
             runtime.block_on(scheduler::run(skep, peer?, flags, results))
         }
+        Benchmark::Scrape => scrape::run(&artifacts, peer?, results),
         Benchmark::Store => runtime.block_on(store::run(skep, peer?, results)),
     }
 }

@@ -33,7 +33,7 @@ const PLAIN: Benchmark = Benchmark {
 
 const FORWARD: &str = "--subjects skep,skep-xdp,nftables,nftables-synproxy";
 
-pub(super) static BENCHMARKS: [Benchmark; 11] = [
+pub(super) static BENCHMARKS: [Benchmark; 12] = [
     Benchmark {
         name: "dispatch",
         title: "Service dispatch",
@@ -114,6 +114,14 @@ pub(super) static BENCHMARKS: [Benchmark; 11] = [
         title: "The node",
         peer: Some("kubelet"),
         has_pods: true,
+        ..PLAIN
+    },
+    Benchmark {
+        name: "scrape",
+        title: "A node's stats",
+        peer: Some("kubelet"),
+        has_pods: true,
+        tools: &[("curl", "curl")],
         ..PLAIN
     },
 ];
