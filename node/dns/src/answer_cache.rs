@@ -7,6 +7,8 @@ use std::collections::HashMap;
 const LEN_MAX: usize = 4_096;
 /// The longest query whose answer is cached.
 const QUERY_LEN_MAX: usize = 512;
+/// The longest answer that is cached.
+const ANSWER_LEN_MAX: usize = 1_232;
 /// The length of the id with which each message begins.
 const ID_LEN: usize = 2;
 
@@ -40,8 +42,8 @@ impl AnswerCache {
         let (Some(query), Some(answer)) = (query.get(ID_LEN..), answer.get(ID_LEN..)) else {
             return;
         };
-        // Padding would let a client store large keys.
-        if query.len() > QUERY_LEN_MAX {
+        // Padding would let a client store large keys, and an SRV record's addresses large values.
+        if query.len() > QUERY_LEN_MAX || answer.len() > ANSWER_LEN_MAX {
             return;
         }
 
@@ -81,6 +83,7 @@ mod tests {
         }
         assert_eq!(cache.answers.len(), 1);
         cache.insert(&[0; 1_000], b"12", 1);
+        cache.insert(b"12question", &[0; 2_000], 1);
         assert_eq!(cache.answers.len(), 1);
     }
 }

@@ -1,17 +1,27 @@
 //! The DNS wire format (RFC 1035, EDNS: RFC 6891).
 
-use hickory_proto::op::{
-    Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode,
-};
-use hickory_proto::rr::{DNSClass, Name, Record, RecordType};
-use hickory_proto::serialize::binary::{
-    BinDecodable as _, BinDecoder, BinEncodable as _, BinEncoder,
-};
+use std::cell::RefCell;
+use std::collections::HashMap;
 
-/// The largest answer over UDP. It fits into a packet on any path (RFC 9715).
-const PAYLOAD_MAX: u16 = 1_232;
+use hickory_proto::ProtoError;
+use hickory_proto::op::{
+    Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode, emit_message_parts,
+};
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use hickory_proto::serialize::binary::{BinDecodable as _, BinDecoder, BinEncodable, BinEncoder};
+
+/// Bytes of a DNS answer over UDP, if the client offers room for more. This is all that a datagram
+/// holds. A longer answer is truncated.
+#[doc(alias = "limit")]
+const PAYLOAD_MAX: u16 = 65_507;
 /// The largest answer to a client without EDNS.
 const PAYLOAD_MIN: u16 = 512;
+/// The offset of the question's name, behind the header.
+const QUESTION_OFFSET: u16 = 12;
+/// The bits that mark a pointer to an earlier name. The others are its offset.
+const POINTER: u16 = 0xc000;
+/// The bytes of an SRV record's data before the target: priority, weight and port.
+const SRV_HEAD_LEN: usize = 6;
 
 /// The transport of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +38,8 @@ pub(crate) struct Request {
     /// The question section.
     pub(crate) query: Query,
     metadata: Metadata,
-    has_edns: bool,
+    /// The room for UDP answers that the client offers with EDNS.
+    payload: Option<u16>,
     answer_len_max: u16,
 }
 
@@ -91,14 +102,13 @@ pub(crate) fn decode(bytes: &[u8], transport: Transport) -> Decoded {
     let Ok(message) = Message::from_vec(bytes) else {
         return refuse(ResponseCode::FormErr, None);
     };
+    let payload = message.edns.as_ref().map(Edns::max_payload);
     // RFC 6891, 6.1.3: the response names the highest version that is supported.
     let edns_version = message.edns.as_ref().map_or(0, Edns::version);
     if edns_version != 0 {
-        return refuse(ResponseCode::BADVERS, Some(own_edns()));
+        return refuse(ResponseCode::BADVERS, payload.map(edns));
     }
 
-    let payload = message.max_payload();
-    let has_edns = message.edns.is_some();
     let queries = message.queries;
     // RFC 9619: a query has one question.
     let Ok([query]) = <[Query; 1]>::try_from(queries) else {
@@ -111,49 +121,122 @@ pub(crate) fn decode(bytes: &[u8], transport: Transport) -> Decoded {
     }
 
     let answer_len_max = match transport {
-        Transport::Udp => payload.clamp(PAYLOAD_MIN, PAYLOAD_MAX),
+        // Fragments cross only the pod's own interface, and HAProxy never retries over TCP.
+        Transport::Udp => payload.unwrap_or(0).clamp(PAYLOAD_MIN, PAYLOAD_MAX),
         Transport::Tcp => u16::MAX,
     };
     Decoded::Request(Request {
         query,
         metadata,
-        has_edns,
+        payload,
         answer_len_max,
     })
 }
 
-/// Encodes the answer to a request. An answer that is too long is truncated, and the client retries
-/// over TCP. `None` if the records cannot be encoded.
+/// Encodes the answer to a request. As with CoreDNS, an answer that is too long has the records
+/// that fit and the TC bit, even if only additional ones are missing. `None` if the records cannot
+/// be encoded.
 pub(crate) fn encode(request: &Request, reply: Reply) -> Option<Vec<u8>> {
-    let mut message = response(&request.metadata, reply.code);
-    message.metadata.authoritative = reply.authoritative;
-    message.queries = vec![request.query.clone()];
-    message.answers = reply.answers;
-    message.authorities = reply.authorities;
-    message.additionals = reply.additionals;
+    let mut metadata = response(&request.metadata, reply.code).metadata;
+    metadata.authoritative = reply.authoritative;
     // RFC 6891, 7: only a client that has sent EDNS may get it.
-    message.edns = request.has_edns.then(own_edns);
+    let edns = request.payload.map(edns);
 
-    let mut bytes = emit(&message, request.answer_len_max)?;
-    if is_truncated(&bytes) && !message.additionals.is_empty() {
-        // Clients can do without the additional records.
-        message.additionals.clear();
-        bytes = emit(&message, request.answer_len_max)?;
-    }
-    Some(bytes)
-}
+    let names = Names {
+        question: request.query.name(),
+        others: RefCell::default(),
+    };
+    let answers = names.compress(&reply.answers);
+    let authorities = names.compress(&reply.authorities);
+    let additionals = names.compress(&reply.additionals);
 
-fn emit(message: &Message, len_max: u16) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(usize::from(PAYLOAD_MIN));
     let mut encoder = BinEncoder::new(&mut bytes);
-    encoder.set_max_size(len_max);
-    message.emit(&mut encoder).ok()?;
+    encoder.set_max_size(request.answer_len_max);
+    emit_message_parts(
+        &metadata,
+        &mut std::iter::once(&request.query),
+        &mut answers.iter(),
+        &mut authorities.iter(),
+        &mut additionals.iter(),
+        edns.as_ref(),
+        None,
+        &mut encoder,
+    )
+    .ok()?;
     Some(bytes)
 }
 
-/// Whether the TC bit is set.
-fn is_truncated(bytes: &[u8]) -> bool {
-    bytes.get(2).is_some_and(|flags| flags & 0x02 != 0)
+/// The names in an answer to which later records can point (RFC 1035, 4.1.4).
+///
+/// hickory compresses only the first 120 names of a message, so that half as many addresses would
+/// fit into a large answer.
+struct Names<'a> {
+    question: &'a Name,
+    /// The offsets of the records' owners and of SRV targets.
+    others: RefCell<HashMap<&'a Name, u16>>,
+}
+
+/// A record whose owner is written as a pointer, if the message has that name already.
+struct Compressed<'a, 'n> {
+    record: &'a Record,
+    names: &'n Names<'a>,
+}
+
+impl<'a> Names<'a> {
+    fn compress<'n>(&'n self, records: &'a [Record]) -> Vec<Compressed<'a, 'n>> {
+        let compressed = |record| Compressed {
+            record,
+            names: self,
+        };
+        records.iter().map(compressed).collect()
+    }
+
+    fn offset(&self, name: &Name) -> Option<u16> {
+        if name == self.question {
+            return Some(QUESTION_OFFSET);
+        }
+        self.others.borrow().get(name).copied()
+    }
+
+    /// Remembers a name, unless a pointer cannot reach its offset.
+    fn insert(&self, name: &'a Name, offset: usize) {
+        if let Ok(offset) = u16::try_from(offset)
+            && offset & POINTER == 0
+        {
+            self.others.borrow_mut().entry(name).or_insert(offset);
+        }
+    }
+}
+
+impl BinEncodable for Compressed<'_, '_> {
+    fn emit(&self, encoder: &mut BinEncoder<'_>) -> Result<(), ProtoError> {
+        let Self { record, names } = *self;
+        let start = encoder.offset();
+        let known = names.offset(&record.name);
+        match known {
+            Some(offset) => encoder.emit_u16(POINTER | offset)?,
+            None => record.name.emit(encoder)?,
+        }
+        record.record_type().emit(encoder)?;
+        record.dns_class.emit(encoder)?;
+        encoder.emit_u32(record.ttl)?;
+
+        let place = encoder.place::<u16>()?;
+        let data_start = encoder.offset();
+        record.data.emit(encoder)?;
+        let len = u16::try_from(encoder.len_since_place(&place)).unwrap_or(u16::MAX);
+        place.replace(encoder, len)?;
+
+        // Only now, because a record that does not fit is taken back.
+        if known.is_none() {
+            names.insert(&record.name, start);
+        }
+        if let RData::SRV(service) = &record.data {
+            names.insert(&service.target, data_start + SRV_HEAD_LEN);
+        }
+        Ok(())
+    }
 }
 
 fn response(request: &Metadata, code: ResponseCode) -> Message {
@@ -164,9 +247,10 @@ fn response(request: &Metadata, code: ResponseCode) -> Message {
     message
 }
 
-fn own_edns() -> Edns {
+/// The EDNS record of an answer. It repeats the client's size, as CoreDNS does.
+fn edns(payload: u16) -> Edns {
     let mut edns = Edns::new();
-    edns.set_max_payload(PAYLOAD_MAX);
+    edns.set_max_payload(payload);
     edns
 }
 

@@ -151,8 +151,10 @@ pub fn dns(input: &[u8]) {
         dns::Decoded::Nothing => None,
     };
     let Some(answer) = answer else { return };
-    assert!(answer.len() <= 1_232 && answer[..2] == input[..2]);
-    Message::from_vec(&answer).expect("the answer decodes");
+    assert_eq!(answer[..2], input[..2]);
+    // An answer repeats the size that the client offered.
+    let decoded = Message::from_vec(&answer).expect("the answer decodes");
+    assert!(answer.len() <= usize::from(decoded.max_payload()));
 }
 
 pub fn dns_seeds() -> Vec<Vec<u8>> {

@@ -1,4 +1,4 @@
-use hickory_proto::rr::rdata::A;
+use hickory_proto::rr::rdata::{A, SRV};
 use hickory_proto::rr::{Name, RData};
 use proptest::prelude::*;
 
@@ -16,9 +16,9 @@ fn question(name: &str, kind: RecordType, payload: Option<u16>) -> Message {
     message
 }
 
-fn addresses(count: u8) -> Reply {
+fn addresses(count: u32) -> Reply {
     let name: Name = "db.shop.svc.cluster.local.".parse().unwrap();
-    let record = |last| Record::from_rdata(name.clone(), 5, RData::A(A::new(10, 42, 0, last)));
+    let record = |number: u32| Record::from_rdata(name.clone(), 5, RData::A(A(number.into())));
     Reply {
         authoritative: true,
         answers: (0..count).map(record).collect(),
@@ -56,40 +56,49 @@ fn an_answer_repeats_the_question_and_fits_the_client() {
         short.queries[0].name().eq_case(plain.queries[0].name()),
         "clients compare the case of letters"
     );
+}
 
-    // A hundred addresses fit into a packet only with EDNS, and more only into TCP.
-    for (payload, transport, count, is_whole) in [
-        (None, Transport::Udp, 60, false),
-        (Some(4_096), Transport::Udp, 60, true),
-        (Some(4_096), Transport::Udp, 200, false),
-        (None, Transport::Tcp, 200, true),
+/// The header and the question take 43 bytes, EDNS 11, and each address 16.
+#[test]
+fn an_answer_has_as_many_addresses_as_fit_the_offered_size() {
+    for (payload, transport, count, fitting) in [
+        (None, Transport::Udp, 60, 29),
+        (Some(100), Transport::Udp, 60, 28),
+        (Some(1_232), Transport::Udp, 100, 73),
+        (Some(4_096), Transport::Udp, 200, 200),
+        (Some(8_192), Transport::Udp, 1_000, 508),
+        (Some(u16::MAX), Transport::Udp, 5_000, 4_090),
+        (None, Transport::Tcp, 4_000, 4_000),
     ] {
         let question = question("db.shop.svc.cluster.local.", RecordType::A, payload);
         let answer = answer(&question, transport, addresses(count));
-        assert_eq!(
-            (
-                answer.truncation,
-                answer.answers.len() == usize::from(count)
-            ),
-            (!is_whole, is_whole)
-        );
+        assert_eq!(answer.answers, addresses(fitting).answers, "{payload:?}");
+        assert_eq!(answer.truncation, fitting < count);
         assert_eq!(answer.edns.is_some(), payload.is_some());
     }
 }
 
 #[test]
-fn additional_records_are_left_out_before_others() {
-    let mut reply = addresses(20);
-    reply.additionals = addresses(100).answers;
-    let answer = answer(&question("a.", RecordType::A, None), Transport::Udp, reply);
-    assert_eq!(
-        (
-            answer.truncation,
-            answer.answers.len(),
-            answer.additionals.len()
-        ),
-        (false, 20, 0)
-    );
+fn the_addresses_of_targets_fill_the_rest_of_an_answer() {
+    let service = "_pg._tcp.db.shop.svc.cluster.local.";
+    let mut reply = Reply::default();
+    for number in 0..400_u32 {
+        let target = format!("db-{number:03}.db.shop.svc.cluster.local.");
+        let target: Name = target.parse().unwrap();
+        let data = RData::SRV(SRV::new(0, 1, 5432, target.clone()));
+        let address = RData::A(A(number.into()));
+        (reply.answers).push(Record::from_rdata(service.parse().unwrap(), 5, data));
+        (reply.additionals).push(Record::from_rdata(target, 5, address));
+    }
+
+    // An SRV record takes 52 bytes. Pointers reach only the first 16 KiB.
+    for (payload, answers, additionals) in [(4_096, 77, 1), (22_000, 400, 71), (40_000, 400, 400)] {
+        let question = question(service, RecordType::SRV, Some(payload));
+        let answer = answer(&question, Transport::Udp, reply.clone());
+        assert_eq!(answer.answers, reply.answers[..answers]);
+        assert_eq!(answer.additionals, reply.additionals[..additionals]);
+        assert_eq!(answer.truncation, additionals < 400);
+    }
 }
 
 #[test]
