@@ -9,8 +9,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::UnknownMode;
 
-/// Annotations that the sidecar injectors of Istio and Linkerd add to a pod.
-const SIDECAR_ANNOTATIONS: [&str; 2] = ["sidecar.istio.io/status", "linkerd.io/proxy-version"];
+/// Annotations that sidecar injectors add to a pod: those of Istio, Linkerd, Consul, Kuma and Kong
+/// Mesh, NGINX Service Mesh, and AWS App Mesh.
+const SIDECAR_ANNOTATIONS: [&str; 8] = [
+    "sidecar.istio.io/status",
+    "linkerd.io/proxy-version",
+    "consul.hashicorp.com/connect-inject-status",
+    "consul.hashicorp.com/mesh-inject-status",
+    "consul.hashicorp.com/transparent-proxy-status",
+    "kuma.io/sidecar-injected",
+    "injector.nsm.nginx.com/status",
+    "appmesh.k8s.aws/proxyEgressPort",
+];
 /// Prefixes of the usual runtime handlers of Kata Containers and gVisor.
 const GUEST_KERNEL_HANDLERS: [&str; 3] = ["kata", "runsc", "gvisor"];
 
@@ -34,12 +44,21 @@ impl ServiceTranslation {
     pub fn of_pod(annotations: &BTreeMap<String, String>) -> Option<Self> {
         let has_sidecar = SIDECAR_ANNOTATIONS
             .iter()
-            .any(|key| annotations.contains_key(*key));
+            .filter_map(|key| annotations.get(*key))
+            .any(|value| value != "false");
         let chosen = annotations
             .get(Self::ANNOTATION)
             .and_then(|value| value.parse().ok());
         // A sidecar intercepts connections in the pod, and must see the Service's address.
         chosen.or(has_sidecar.then_some(Self::Packet))
+    }
+
+    /// The mode that a pod needs although its annotations do not ask for one. Meshes without a CNI
+    /// plugin redirect connections to their sidecar in an init container.
+    pub fn of_init_containers(pod: &Pod) -> Option<Self> {
+        let annotated = pod.metadata.annotations.as_ref().and_then(Self::of_pod);
+        let mut containers = pod.spec.as_ref()?.init_containers.iter().flatten();
+        (annotated.is_none() && containers.any(has_net_admin)).then_some(Self::Packet)
     }
 
     /// As [`ServiceTranslation::of_pod`], for a pod of another CNI plugin. Only pods in the mode
@@ -126,6 +145,13 @@ mod tests {
                 vec![("linkerd.io/proxy-version", "edge-26.1.1")],
                 Some(Packet),
             ),
+            (
+                vec![("consul.hashicorp.com/connect-inject-status", "injected")],
+                Some(Packet),
+            ),
+            (vec![("consul.hashicorp.com/connect-inject", "true")], None),
+            (vec![("kuma.io/sidecar-injected", "true")], Some(Packet)),
+            (vec![("kuma.io/sidecar-injected", "false")], None),
             (vec![(own, "packet")], Some(Packet)),
             (vec![(own, "socket"), istio], Some(Socket)),
             (vec![(own, "yes"), istio], Some(Packet)),

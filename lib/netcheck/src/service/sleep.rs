@@ -137,10 +137,17 @@ fn inactive(index: &Index<'_>, service: &Service, settings: &Settings) -> Option
 
 /// A sidecar is usually injected, so a template has at most a label for it.
 fn mesh(pod: &Pod) -> Option<Problem> {
+    const SIDECARS: [&str; 4] = [
+        "istio-proxy",
+        "linkerd-proxy",
+        "kuma-sidecar",
+        "consul-dataplane",
+    ];
+
     let label = pod.metadata.labels.get("sidecar.istio.io/inject");
     let has_sidecar = pod
         .containers()
-        .any(|it| matches!(it.name.as_str(), "istio-proxy" | "linkerd-proxy"));
+        .any(|it| SIDECARS.contains(&it.name.as_str()));
     (has_sidecar || label.is_some_and(|it| it == "true")).then(|| {
         let cause = format!(
             "{pod} is in a service mesh, whose sidecars call endpoints directly and cannot wake it"

@@ -106,8 +106,10 @@ async fn run(
             .recorder
             .warning(&pod, None, "InvalidAnnotation", message);
     }
-    // The runtime passes annotations to the CNI plugin, but not the handler.
-    if let Some(translation) = ServiceTranslation::of_handler(&runtime_handler) {
+    // The runtime passes annotations to the CNI plugin, but not the handler or the containers.
+    let translation = ServiceTranslation::of_handler(&runtime_handler)
+        .or_else(|| ServiceTranslation::of_init_containers(&pod));
+    if let Some(translation) = translation {
         config.annotations.insert(
             ServiceTranslation::ANNOTATION.to_owned(),
             translation.to_string(),
