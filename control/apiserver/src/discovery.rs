@@ -253,10 +253,15 @@ pub(crate) fn resource_list(registry: &Registry, group: &str, version: &str) -> 
     if list.is_empty() {
         return None;
     }
-    Some(json!({
+    let mut document = json!({
         "kind": "APIResourceList",
         "apiVersion": "v1",
         "groupVersion": group_version,
         "resources": list,
-    }))
+    });
+    // Upstream's list for the core group is older than that field.
+    if group.is_empty() {
+        document.as_object_mut()?.shift_remove("apiVersion");
+    }
+    Some(document)
 }

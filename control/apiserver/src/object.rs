@@ -116,13 +116,10 @@ impl Cached {
     ) -> Option<Self> {
         let bytes = splice(stored, revision)?;
         if resource.strategy.stored_api_version().is_none() {
-            return Some(Self::new(
-                resource,
-                key,
-                revision,
-                &bytes,
-                &*decode(resource, &bytes)?,
-            ));
+            // An earlier version may have stored the object without Go's nulls.
+            let bytes = as_go(resource, bytes.into());
+            let object = decode(resource, &bytes)?;
+            return Some(Self::new(resource, key, revision, &bytes, &*object));
         }
         let found = stored_version(stored).filter(|found| *found != api_version(resource));
         if let Some(found) = found.filter(|_| resource.strategy.has_converter()) {
@@ -321,6 +318,14 @@ pub(crate) fn decode(resource: &Resource, bytes: &[u8]) -> Option<Box<dyn Object
 /// The stored form: JSON whose metadata starts with an empty resource version.
 pub(crate) fn encode(object: &dyn Object) -> Bytes {
     object.to_json().into()
+}
+
+/// An encoded object with the nulls that Go writes, and without the zeros that it leaves out.
+pub(crate) fn as_go(resource: &Resource, json: Vec<u8>) -> Vec<u8> {
+    if resource.definition.is_some() {
+        return json;
+    }
+    skep_protobuf::marshal(&api_version(resource), &resource.kind, &json).unwrap_or(json)
 }
 
 /// Converts an encoded object to the version in which it is stored.

@@ -291,7 +291,7 @@ impl<K: Writable> Objects<K> {
     {
         let mut changed = object.clone();
         change(&mut changed);
-        if changed == *object {
+        if changed == *object || is_stored_alike(&changed, object) {
             return Ok(());
         }
         let api = self.api(namespace(object));
@@ -423,4 +423,13 @@ fn unless_gone<K>(written: Result<K, Error>) -> Result<Option<K>, Error> {
 fn api_error<K: Writable>(verb: &'static str, object: &K, source: kube::Error) -> Error {
     let object = format!("{} {}", K::kind(&()), ObjectKey::of(object));
     Error::api(verb, object, source)
+}
+
+/// Whether two objects differ only in zeros that the API server drops, such as a count of 0.
+fn is_stored_alike<K: Resource<DynamicType = ()> + Serialize>(a: &K, b: &K) -> bool {
+    let stored = |object: &K| {
+        let json = serde_json::to_vec(object).ok()?;
+        skep_protobuf::marshal(&K::api_version(&()), &K::kind(&()), &json)
+    };
+    stored(a).is_some_and(|a| Some(a) == stored(b))
 }

@@ -13,33 +13,36 @@ pub struct Place {
     omit_zero: bool,
     /// Whether this is a whole object.
     is_root: bool,
+    /// Whether the object's group rounds its lists of resources.
+    rounds_resources: bool,
     /// The field that is kept as written.
     spared: Option<&'static str>,
 }
 
 impl Place {
     /// The place of a whole object. `None` if the kind is not built in.
-    ///
-    /// The status has no places: controllers compare it with what they would write, such as a count
-    /// of 0. The exception is ResourceClaim, whose status clients must partly send back unchanged.
     #[must_use]
     pub fn root(api_version: &str, kind: &str) -> Option<Self> {
         let message = Table::builtin().kind(api_version, kind)?;
-        let spared = (kind != "ResourceClaim").then_some("status");
         Some(Self {
+            shape: Shape::One,
+            of: Type::Message(message),
+            omit_zero: false,
             is_root: true,
-            spared,
-            ..Self::one(Type::Message(message))
+            rounds_resources: !matches!(api_version, "resource.k8s.io/v1" | "node.k8s.io/v1"),
+            spared: None,
         })
     }
 
-    fn one(of: Type) -> Self {
+    /// The place of a single value below this one.
+    fn one(self, of: Type) -> Self {
         Self {
             shape: Shape::One,
             of,
             omit_zero: false,
             is_root: false,
             spared: None,
+            ..self
         }
     }
 
@@ -49,7 +52,7 @@ impl Place {
         let table = Table::builtin();
         match (self.shape, self.of) {
             _ if self.spared == Some(name) => None,
-            (Shape::Map, of) => Some(Self::one(of)),
+            (Shape::Map, of) => Some(self.one(of)),
             (Shape::One, Type::Message(message)) if table.union(self.of).is_none() => {
                 let named = table.named(message);
                 let field = &named
@@ -65,7 +68,7 @@ impl Place {
                     shape: field.shape,
                     omit_zero: field.omit_zero,
                     spared,
-                    ..Self::one(field.of)
+                    ..self.one(field.of)
                 })
             }
             _ => None,
@@ -75,13 +78,19 @@ impl Place {
     /// The place of this list's items.
     #[must_use]
     pub fn item(self) -> Option<Self> {
-        (self.shape == Shape::List).then(|| Self::one(self.of))
+        (self.shape == Shape::List).then(|| self.one(self.of))
     }
 
     /// Whether `false`, `0`, `""`, `[]` or `{}` is the same here as no value.
     #[must_use]
     pub fn omits_zero(self) -> bool {
         self.omit_zero || matches!(self.shape, Shape::List | Shape::Map | Shape::Lists)
+    }
+
+    /// Whether this is a `ResourceList`, whose quantities are rounded up to thousandths.
+    #[must_use]
+    pub fn rounds_quantities(self) -> bool {
+        self.rounds_resources && self.shape == Shape::Map && self.of == Type::Quantity
     }
 
     /// Removes all such zeros from the value at this place.

@@ -12,6 +12,9 @@ const DELETE_OPTIONS: &str = "DeleteOptions";
 
 const META: &str = "meta.k8s.io/v1";
 
+/// The types in which `k8s-openapi` cannot decode a time that is null.
+const REQUIRED_TIMES: [&str; 2] = ["meta.k8s.io/v1.Condition", "events.k8s.io/v1.EventSeries"];
+
 /// The index of a message in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Message(usize);
@@ -48,6 +51,15 @@ pub(crate) enum Shape {
     Inline,
 }
 
+/// What JSON has for a field that is not set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Unset {
+    Absent,
+    Null,
+    /// The zero value of its type.
+    Zero,
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Field {
     /// The name in JSON.
@@ -57,6 +69,7 @@ pub(crate) struct Field {
     pub of: Type,
     /// Whether JSON leaves out a zero.
     pub omit_zero: bool,
+    pub unset: Unset,
 }
 
 /// The fields of a message whose JSON is the value of the one that is set, instead of an object.
@@ -85,6 +98,8 @@ struct Fields {
     named: Vec<Named>,
     /// Whether it is a [`Union`].
     union: bool,
+    /// Whether it is one of [`REQUIRED_TIMES`].
+    requires_times: bool,
 }
 
 #[derive(Debug)]
@@ -137,6 +152,7 @@ impl Table {
             }
             table.messages.push(Fields {
                 union: kind == "union",
+                requires_times: REQUIRED_TIMES.contains(&name),
                 ..Fields::default()
             });
         }
@@ -162,6 +178,7 @@ impl Table {
             shape,
             of,
             omit_zero: false,
+            unset: Unset::Absent,
         };
         for (name, kind) in self.kinds.clone() {
             if self
@@ -229,6 +246,12 @@ impl Table {
             .map_or(&[], |message| &message.named)
     }
 
+    pub(crate) fn requires_times(&self, message: Message) -> bool {
+        self.messages
+            .get(message.0)
+            .is_some_and(|message| message.requires_times)
+    }
+
     pub(crate) fn union(&self, of: Type) -> Option<Union<'_>> {
         let Type::Message(message) = of else {
             return None;
@@ -275,9 +298,11 @@ fn field(line: &str, messages: &HashMap<&str, Message>) -> Option<Field> {
         "json" => Type::Json,
         message => Type::Message(*messages.get(message)?),
     };
-    let omit_zero = match columns.next() {
-        None => false,
-        Some("omitzero") => true,
+    let (omit_zero, unset) = match columns.next() {
+        None => (false, Unset::Absent),
+        Some("omitzero") => (true, Unset::Absent),
+        Some("null") => (false, Unset::Null),
+        Some("zero") => (false, Unset::Zero),
         Some(_) => return None,
     };
     columns.next().is_none().then_some(Field {
@@ -286,6 +311,7 @@ fn field(line: &str, messages: &HashMap<&str, Message>) -> Option<Field> {
         shape,
         of,
         omit_zero,
+        unset,
     })
 }
 

@@ -352,6 +352,18 @@ mod tests {
         );
     }
 
+    /// Matches the responses of kube-apiserver 1.34.
+    #[test]
+    fn resources_are_rounded_up_to_thousandths() {
+        let limits = json!({"a": "0.0005", "b": "1999999u", "c": "1e-30", "d": "100m"});
+        let text = json!({"spec": {"resources": {"limits": limits}}}).to_string();
+        let (pod, _) = decode_at::<Pod>(Place::root("v1", "Pod"), text.as_bytes()).unwrap();
+        assert_eq!(
+            serde_json::to_value(pod).unwrap()["spec"]["resources"]["limits"],
+            json!({"a": "1m", "b": "2", "c": "1e-3", "d": "100m"})
+        );
+    }
+
     proptest! {
         #[test]
         fn any_bytes_decode_without_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64), text in "[ -~\\n]{0,80}") {

@@ -207,11 +207,24 @@ fn holds<K: Kind>(seed: u64) {
                 .shift_remove("resourceVersion"),
         ),
     }
+    let text = |field: &str| value[field].as_str().unwrap();
+    let json = value.to_string();
+    let marshaled = skep_protobuf::marshal(text("apiVersion"), text("kind"), json.as_bytes());
     assert_eq!(
         encoded.to_string(),
-        value.to_string(),
+        String::from_utf8(marshaled.unwrap()).unwrap(),
         "{name}: encoded in the same order"
     );
+    // Otherwise an update that changes nothing would be stored.
+    let stored = object.to_json();
+    let read = strategy.decode_json(&stored).unwrap();
+    assert_eq!(read.strict_errors, StrictErrors::default(), "{name}");
+    assert_eq!(
+        str::from_utf8(&read.object.to_json()),
+        str::from_utf8(&stored)
+    );
+    // Controllers and nodes read it without the registry's leniency.
+    skep_codec::from_slice::<K::Object>(&stored).unwrap_or_else(|error| panic!("{name}: {error}"));
     // Embedded objects have no type in protobuf.
     let claims = encoded
         .pointer_mut("/spec/volumeClaimTemplates")

@@ -149,8 +149,13 @@ pub trait Object: Any + Send + Sync {
     fn meta_mut(&mut self) -> &mut ObjectMeta;
     /// The object as JSON, with `apiVersion`, `kind` and `metadata` first.
     fn to_value(&self) -> Value;
-    /// The object as JSON text. In the metadata, an empty `resourceVersion` comes first.
+    /// The object as clients get it, with the nulls that Go writes. In the metadata, an empty
+    /// `resourceVersion` comes first.
     fn to_json(&self) -> Vec<u8>;
+    /// Like [`Object::to_json`], with only the fields that are set.
+    fn to_plain_json(&self) -> Vec<u8> {
+        self.to_json()
+    }
     /// A copy.
     fn clone_object(&self) -> Box<dyn Object>;
 }

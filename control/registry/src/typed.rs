@@ -42,6 +42,11 @@ impl<T: ApiObject> Object for TypedObject<T> {
     }
 
     fn to_json(&self) -> Vec<u8> {
+        let json = encode(&self.0);
+        skep_protobuf::marshal(T::API_VERSION, T::KIND, &json).unwrap_or(json)
+    }
+
+    fn to_plain_json(&self) -> Vec<u8> {
         encode(&self.0)
     }
 

@@ -49,17 +49,28 @@ fn line(api: &Api, field: &Field) -> Result<(u32, String)> {
     };
     let element = go::scalar(of.element)
         .map_or_else(|| message(api, of.element), |name| Ok(name.to_owned()))?;
-    let is_plain =
-        shape == "one" && ["string", "int", "bool", "double", "bytes"].contains(&&*element);
-    let omit = if is_plain && field.omits_empty && !field.of.is_pointer {
-        "\tomitzero"
-    } else {
-        ""
-    };
+    let unset = unset(field, shape, &element);
     Ok((
         number,
-        format!("\t{name}\t{number}\t{shape}\t{element}{omit}\n"),
+        format!("\t{name}\t{number}\t{shape}\t{element}{unset}\n"),
     ))
+}
+
+/// The last column: what `encoding/json` writes for the field's zero value.
+fn unset(field: &Field, shape: &str, element: &str) -> &'static str {
+    let is_value = shape == "one" && !field.of.is_pointer;
+    let is_plain = ["string", "int", "bool", "double", "bytes"].contains(&element);
+    let marshals_as_null = ["time", "microtime", "json", "bytes"].contains(&element);
+    // `omitempty` has no effect on a struct.
+    let is_omitted = field.omits_zero || (field.omits_empty && (is_plain || !is_value));
+
+    match (is_omitted, is_value) {
+        _ if shape == "inline" => "",
+        (true, true) if is_plain => "\tomitzero",
+        (true, _) => "",
+        (false, true) if !marshals_as_null => "\tzero",
+        (false, _) => "\tnull",
+    }
 }
 
 /// The name of a struct's message: its API version and its name.

@@ -30,6 +30,8 @@ pub(super) struct Field {
     pub name: String,
     pub number: Option<u32>,
     pub omits_empty: bool,
+    /// Whether it has the tag `omitzero`, which also leaves out a struct.
+    pub omits_zero: bool,
     pub of: Use,
     pub markers: Markers,
 }
@@ -234,6 +236,7 @@ impl<'a> File<'a> {
             name: name.unwrap_or_default().to_owned(),
             number: protobuf.get(1).and_then(|number| number.parse().ok()),
             omits_empty: json.contains(&"omitempty"),
+            omits_zero: json.contains(&"omitzero"),
             markers: self.markers(node),
         })
     }

@@ -102,7 +102,7 @@ impl ResponseEncoder {
                 Err(error) => failed(&error, self.output),
             };
         }
-        let head = match self.output.form {
+        let mut head = match self.output.form {
             Form::Table(version) => {
                 table::head(version, self.served.strategy.columns(), &meta.value())
             }
@@ -119,6 +119,13 @@ impl ResponseEncoder {
                 "items": [],
             }),
         };
+        // Upstream's lists of custom resources always have this field.
+        if self.served.definition.is_some()
+            && self.output.form == Form::Object
+            && meta.continue_token.is_none()
+        {
+            head["metadata"]["continue"] = "".into();
+        }
         if self.output.encoding == Encoding::Yaml || self.output.pretty {
             return self.rendered_list(head, items);
         }
@@ -133,12 +140,28 @@ impl ResponseEncoder {
                 chunk.push(b',');
             }
             match encoder.output.form {
-                Form::Object | Form::Discovery => chunk.extend_from_slice(item.bytes()),
+                Form::Object | Form::Discovery => encoder.write_item(item, chunk),
                 Form::Table(_) => chunk.extend_from_slice(&encoded(&encoder.row(item, now))),
                 Form::Metadata => chunk.extend_from_slice(&encoded_metadata(item)),
             }
         });
         chunked(StatusCode::OK, chunks, self.output)
+    }
+
+    /// Appends an object as an item of a list. Only custom resources repeat their type there.
+    fn write_item(&self, item: &Cached, out: &mut Vec<u8>) {
+        const METADATA: &[u8] = b"\"metadata\":";
+
+        // `apiVersion` and `kind` are all that precedes the metadata.
+        let json = item.bytes();
+        let start = json.windows(METADATA.len()).position(|it| it == METADATA);
+        match start.filter(|_| self.served.definition.is_none()) {
+            Some(start) => {
+                out.push(b'{');
+                out.extend_from_slice(&json[start..]);
+            }
+            None => out.extend_from_slice(json),
+        }
     }
 
     /// A list as YAML or indented JSON. `head` ends with its empty array. Only one item at a time
@@ -168,7 +191,11 @@ impl ResponseEncoder {
             let value = match encoder.output.form {
                 Form::Table(_) => encoder.row(item, now),
                 Form::Metadata => metadata(item),
-                Form::Object | Form::Discovery => item.value(),
+                Form::Object | Form::Discovery => {
+                    let mut json = Vec::new();
+                    encoder.write_item(item, &mut json);
+                    serde_json::from_slice(&json).unwrap_or_default()
+                }
             };
             if is_yaml {
                 return chunk.extend_from_slice(text(&Value::Array(vec![value])).as_bytes());
@@ -321,6 +348,15 @@ pub(crate) fn render(
         Encoding::Json => encoded(value),
     };
     chunked(code, std::iter::once(bytes.into()), output)
+}
+
+/// Like [`render`], for an object of a built-in kind that is not stored.
+pub(crate) fn render_object(code: StatusCode, mut object: Value, output: Output) -> Response<Body> {
+    object.sort_all_objects();
+    let text = |field: &str| object[field].as_str().unwrap_or_default();
+    let marshaled = skep_protobuf::marshal(text("apiVersion"), text("kind"), &encoded(&object));
+    let marshaled = marshaled.and_then(|json| serde_json::from_slice(&json).ok());
+    render(code, &marshaled.unwrap_or(object), output)
 }
 
 /// The response to a request that failed.

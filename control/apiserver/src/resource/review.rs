@@ -152,9 +152,9 @@ pub(crate) async fn handle(
     let mut object = context.writer.admission.admit(&attributes, object).await?;
     let other = answer(context, &options, &mut *object).await?;
     call.warnings.extend(warnings);
-    Ok(encoder::render(
+    Ok(encoder::render_object(
         StatusCode::CREATED,
-        &other.unwrap_or_else(|| object.to_value()),
+        other.unwrap_or_else(|| object.to_value()),
         output,
     ))
 }
@@ -313,7 +313,8 @@ async fn rules(
     let Some(review) = typed_mut::<SelfSubjectRulesReview>(object) else {
         return Ok(None);
     };
-    let namespace = review.spec.namespace.clone().unwrap_or_default();
+    // Upstream's response has an empty spec.
+    let namespace = review.spec.namespace.take().unwrap_or_default();
     if namespace.is_empty() {
         return Err(ApiError::bad_request("no namespace on request"));
     }

@@ -99,9 +99,12 @@ fn scale_response(
         let mut table = encoder::table_head(version, SCALE_COLUMNS, &meta);
         let cells = scale_row(decoded.meta(), &scale, Timestamp::now());
         table["rows"] = json!([{"cells": cells, "object": encoder::metadata_of(value)}]);
-        value = table;
+        return Ok(encoder::render(StatusCode::OK, &table, output));
     }
-    Ok(encoder::render(StatusCode::OK, &value, output))
+    if output.form == Form::Metadata {
+        value = encoder::metadata_of(value);
+    }
+    Ok(encoder::render_object(StatusCode::OK, value, output))
 }
 
 fn scale_of(

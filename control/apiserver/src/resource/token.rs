@@ -127,7 +127,7 @@ pub(super) async fn create(
         token: Some(token),
     });
     let value = serde_json::to_value(&request).map_err(|error| ApiError::internal(&error))?;
-    Ok(encoder::render(StatusCode::CREATED, &value, output))
+    Ok(encoder::render_object(StatusCode::CREATED, value, output))
 }
 
 fn check_identity(request: &TokenRequest, target: &Target) -> Result<(), ApiError> {

@@ -11,7 +11,7 @@ use skep_supervisor::catch_future;
 use super::create::ensure_namespace;
 use super::{ATTEMPTS_MAX, Part, WriteOptions, Writer, bounds, share};
 use crate::admission::{Attributes, Charges, Operation};
-use crate::object::{Cached, EncodedObject};
+use crate::object::{self, Cached, EncodedObject};
 use crate::response::status::{ApiError, reject_invalid};
 use crate::storage::{ClaimChange, Commit, Outcome, Storage, Target, store_error};
 
@@ -395,6 +395,7 @@ fn dry_run_create(storage: &Storage, target: &Target, object: &dyn Object) -> Op
         return None;
     }
     let bytes = serde_json::to_vec(&object.to_value()).unwrap_or_default();
+    let bytes = object::as_go(&target.served, bytes);
     Some(Arc::new(Cached::new(
         &target.served,
         target.key(),

@@ -83,7 +83,7 @@ pub(super) fn after_create(
     // Custom resources have no structs that are always present.
     let built_in = target.served.definition.is_none();
     with_kind(target, Part::Main, |kind| {
-        managers.create(kind, &writer, &object.to_json(), built_in);
+        managers.create(kind, &writer, &object.to_plain_json(), built_in);
     });
     encode_managers(&managers)
 }

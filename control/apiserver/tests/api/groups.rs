@@ -118,7 +118,10 @@ async fn the_store_is_a_component() {
     let (code, one) = server
         .json("GET", "/api/v1/componentstatuses/etcd-0", &Value::Null)
         .await;
-    assert_eq!((code, &one), (200, &all["items"][0]));
+    assert_eq!(
+        (code, &one["conditions"]),
+        (200, &all["items"][0]["conditions"])
+    );
     assert_eq!(server.code("GET", "/api/v1/componentstatuses/x").await, 404);
     assert_eq!(
         server

@@ -347,7 +347,7 @@ async fn the_status_is_updated_separately() {
             "HorizontalPodAutoscaler" => json!({"desiredReplicas": 2}),
             "VolumeAttachment" => json!({"attached": true}),
             "FlowSchema" | "PriorityLevelConfiguration" => {
-                json!({"conditions": [{"type": "Seen", "status": "True"}]})
+                json!({"conditions": [{"type": "Seen", "status": "True", "lastTransitionTime": null}]})
             }
             "ResourceClaim" => json!({"allocation": {"devices": {"results": [
                 {"request": "r", "driver": "a.b", "pool": "p", "device": "d"}]}}}),

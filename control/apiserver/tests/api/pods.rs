@@ -116,7 +116,10 @@ async fn node_lifecycle() {
         )
         .await;
     assert_eq!(patched["metadata"]["labels"]["seen"], "yes");
-    let condition = json!([{"type": "Ready", "status": "True", "reason": "Test"}]);
+    let condition = json!([{
+        "type": "Ready", "status": "True", "reason": "Test",
+        "lastHeartbeatTime": null, "lastTransitionTime": null,
+    }]);
     let (code, patched) = server
         .patch(
             &format!("{one}/status"),

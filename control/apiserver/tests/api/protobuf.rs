@@ -186,8 +186,9 @@ async fn answers_in_protobuf_say_the_same_as_json() {
             "{path}"
         );
         let value: Value = serde_json::from_slice(&json).unwrap();
-        let text = |field: &str| value[field].as_str().unwrap();
-        let encoded = skep_protobuf::encode(text("apiVersion"), text("kind"), &json)
+        // The discovery document of the core group has no version.
+        let version = value["apiVersion"].as_str().unwrap_or("v1");
+        let encoded = skep_protobuf::encode(version, value["kind"].as_str().unwrap(), &json)
             .unwrap()
             .unwrap();
         assert_eq!(protobuf, encoded, "{path}");

@@ -80,7 +80,7 @@ async fn autoscalers_are_served_in_two_versions() {
 
     let (_, list) = server.json("GET", &at(old, ""), &Value::Null).await;
     assert_eq!(
-        (&list["kind"], &list["items"][0]["apiVersion"]),
+        (&list["kind"], &list["apiVersion"]),
         (
             &json!("HorizontalPodAutoscalerList"),
             &json!("autoscaling/v1")

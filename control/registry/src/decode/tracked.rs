@@ -89,6 +89,28 @@ impl Report {
         }
     }
 
+    /// A quantity as upstream stores it.
+    #[inline(never)]
+    fn quantity(&self, given: String, path: Option<&FieldPath<'_>>) -> String {
+        let text = canonical_quantity(given);
+        let may_be_finer = text.ends_with(['u', 'n']) || text.contains("e-");
+        if !may_be_finer {
+            return text;
+        }
+
+        let list = path.and_then(|path| self.place(path.parent));
+        let amount = text.parse::<skep_kubernetes::Quantity>().ok();
+        match amount.filter(|_| list.is_some_and(Place::rounds_quantities)) {
+            // Larger amounts are capped in thousandths, and must not change.
+            Some(amount) if amount.millis().unsigned_abs() >= i64::MAX.unsigned_abs() => text,
+            Some(amount) if amount.millis() % 1_000 != 0 && text.contains("e-") => {
+                format!("{}e-3", amount.millis())
+            }
+            Some(amount) => canonical_quantity(format!("{}m", amount.millis())),
+            None => text,
+        }
+    }
+
     fn place(&self, path: Option<&FieldPath<'_>>) -> Option<Place> {
         let Some(path) = path else { return self.root };
         let parent = self.place(path.parent)?;
@@ -270,7 +292,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Tracked<'_, D> {
                 let given = Option::<Quantity>::deserialize(self.inner)?;
                 let given = given.map_or_else(
                     || "0".to_owned(),
-                    |Quantity(given)| canonical_quantity(given),
+                    |Quantity(given)| self.report.quantity(given, self.path),
                 );
                 visitor.visit_newtype_struct(given.into_deserializer())
             }

@@ -119,8 +119,10 @@ impl Servers {
         ])
         .arg(netns.path());
 
-        let rcgen::CertifiedKey { cert, signing_key } =
-            rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+        // The key also signs tokens, with the same algorithm as Skep's.
+        let signing_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        let cert = rcgen::CertificateParams::new(["localhost".to_owned()])?;
+        let cert = cert.self_signed(&signing_key)?;
         fs::write(file("cert"), cert.pem())?;
         fs::write(file("key"), signing_key.serialize_pem())?;
         fs::write(file("tokens"), "token,kubernetes-admin,,system:masters\n")?;

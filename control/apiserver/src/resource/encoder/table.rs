@@ -68,7 +68,7 @@ pub(super) fn row(served: &Served, object: &Cached, include: Include, now: Times
     match include {
         Include::Metadata => row["object"] = metadata(object),
         Include::Object => row["object"] = object.value(),
-        Include::None => {}
+        Include::None => row["object"] = Value::Null,
     }
     row
 }

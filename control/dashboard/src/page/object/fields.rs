@@ -88,9 +88,12 @@ pub(super) fn view(visit: &Visit, kind: &Kind<'_>, namespace: &str, object: &Val
     let metadata = &object["metadata"];
     let now = Timestamp::now();
     let time = |field: &str| metadata[field].as_str().and_then(|time| time.parse().ok());
-    let present = fields(kind.plural)
-        .iter()
-        .filter_map(|(label, pointer)| Some((label, plain(object.pointer(pointer)?)?)));
+    let zero = Value::from(0);
+    let present = fields(kind.plural).iter().filter_map(|(label, pointer)| {
+        // A status leaves out a count of 0.
+        let unset = pointer.ends_with("Replicas").then_some(&zero);
+        Some((label, plain(object.pointer(pointer).or(unset)?)?))
+    });
     let annotations = SUMMARY_ANNOTATIONS
         .iter()
         .filter(|_| kind.plural == "services")
