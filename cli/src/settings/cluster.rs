@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use ipnet::IpNet;
 use skep_flags::duration;
-use skep_server::PodRange;
+use skep_server::{PodRange, ServiceAccountOptions};
 
 use super::address::one_of_each;
 
@@ -96,6 +96,59 @@ struct Access {
     /// need a restart.
     #[arg(long, value_name = "FILE")]
     admission_control_config_file: Option<PathBuf>,
+    /// The issuer of service account tokens. If repeated, new tokens have the first, and all are
+    /// accepted. The tokens of running pods outlive a change.
+    #[arg(
+        long,
+        default_value = ServiceAccountOptions::ISSUER,
+        value_parser = issuer,
+        value_name = "URL"
+    )]
+    service_account_issuer: Vec<String>,
+    /// The audiences that the API server accepts, and that tokens have by default [default: the
+    /// issuers].
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_parser = clap::builder::NonEmptyStringValueParser::new(),
+        value_name = "AUDIENCE,…"
+    )]
+    api_audiences: Vec<String>,
+    /// The URL of the public keys in the OIDC discovery document [default: /openid/v1/jwks at the
+    /// advertised address].
+    #[arg(long, value_parser = https_url, value_name = "URL")]
+    service_account_jwks_uri: Option<String>,
+    /// Path to a PEM private key that signs service account tokens: RSA for RS256, or P-256 for
+    /// ES256. `skep certificate rotate-ca` does not replace it [default: STATE_DIR/pki/sa.key].
+    #[arg(long, value_name = "FILE")]
+    service_account_signing_key_file: Option<PathBuf>,
+    /// Path to further PEM keys, public or private, whose service account tokens are accepted. Can
+    /// be repeated.
+    #[arg(long, value_name = "FILE")]
+    service_account_key_file: Vec<PathBuf>,
+}
+
+/// An issuer is a name or a URL (RFC 7519). OIDC discovery appends a path to it.
+fn issuer(text: &str) -> Result<String> {
+    // Tokens in Secrets have this issuer, and other claims.
+    ensure!(
+        !text.is_empty() && text != "kubernetes/serviceaccount",
+        "this issuer cannot be used"
+    );
+    if text.starts_with("https:") {
+        ensure!(!text.contains(['?', '#']), "must have no query or fragment");
+        return https_url(text);
+    }
+    Ok(text.to_owned())
+}
+
+fn https_url(text: &str) -> Result<String> {
+    let url: http::Uri = text.parse()?;
+    ensure!(
+        url.scheme_str() == Some("https"),
+        "must start with https://"
+    );
+    Ok(text.to_owned())
 }
 
 impl Access {
@@ -106,6 +159,13 @@ impl Access {
             token_webhook_ttl: self.authentication_token_webhook_cache_ttl,
             authorization_config: self.authorization_config.clone(),
             admission_config: self.admission_control_config_file.clone(),
+            service_accounts: ServiceAccountOptions {
+                issuers: self.service_account_issuer.clone(),
+                audiences: self.api_audiences.clone(),
+                jwks_uri: self.service_account_jwks_uri.clone(),
+                signing_key_file: self.service_account_signing_key_file.clone(),
+                key_files: self.service_account_key_file.clone(),
+            },
         }
     }
 }

@@ -70,7 +70,7 @@ pub use authz::{Action, Authorizer, Decision, Reason};
 pub use cache::{ChangeFeed, FeedSource, ObjectChange, StoreOverride};
 pub use component::ComponentPort;
 pub use controller::bootstrap::{dns_address, own_address};
-pub use options::{AccessOptions, AuditOptions, Error, Options};
+pub use options::{AccessOptions, AuditOptions, Error, Options, ServiceAccountOptions};
 pub use request::UserInfo;
 pub use response::{Body, BoxError};
 pub use server::{ApiServer, Caller, Site};

@@ -57,8 +57,6 @@ pub struct Options {
     /// The key that signs service account tokens, PKCS#8 in PEM. Without a key, tokens are invalid
     /// after a restart.
     pub service_account_key: Option<String>,
-    /// The issuer of those tokens, which is also their default audience.
-    pub service_account_issuer: String,
     /// Whether requests without credentials are served, as user `system:anonymous`. Health checks
     /// always are.
     pub anonymous_auth: bool,
@@ -90,6 +88,40 @@ pub struct AccessOptions {
     /// The order of authorizers, and webhooks among them: upstream's `AuthorizationConfiguration`.
     /// `None` means the node authorizer, then RBAC.
     pub authorization_config: Option<PathBuf>,
+    /// The issuers, audiences and further keys of service account tokens.
+    pub service_accounts: ServiceAccountOptions,
+}
+
+/// Settings of service account tokens, as in kube-apiserver.
+#[derive(Clone, Debug)]
+pub struct ServiceAccountOptions {
+    /// The accepted issuers, at least one. New tokens have the first.
+    pub issuers: Vec<String>,
+    /// The API server's audiences, which tokens have by default. Empty means the issuers.
+    pub audiences: Vec<String>,
+    /// The URL of the public keys in the discovery document. `None` means this server's.
+    pub jwks_uri: Option<String>,
+    /// A PEM file with a private key that signs instead of the cluster's. It is read at startup.
+    pub signing_key_file: Option<PathBuf>,
+    /// PEM files with further keys whose tokens are accepted.
+    pub key_files: Vec<PathBuf>,
+}
+
+impl ServiceAccountOptions {
+    /// The default issuer, which is kubeadm's.
+    pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
+}
+
+impl Default for ServiceAccountOptions {
+    fn default() -> Self {
+        Self {
+            issuers: vec![Self::ISSUER.to_owned()],
+            audiences: Vec::new(),
+            jwks_uri: None,
+            signing_key_file: None,
+            key_files: Vec::new(),
+        }
+    }
 }
 
 impl Default for AccessOptions {
@@ -100,6 +132,7 @@ impl Default for AccessOptions {
             token_webhook_ttl: Duration::from_secs(120),
             authorization_config: None,
             admission_config: None,
+            service_accounts: ServiceAccountOptions::default(),
         }
     }
 }
@@ -144,7 +177,6 @@ impl Options {
             external_ip_cidrs: Vec::new(),
             store_quota_bytes: Some(skep_shares::STORED_BY_NAMESPACE.total),
             service_account_key: None,
-            service_account_issuer: "https://kubernetes.default.svc.cluster.local".to_owned(),
             anonymous_auth: true,
             requests_max: 600,
             encryption_config: None,

@@ -137,7 +137,7 @@ impl ApiServer {
         let (cache, overrides) =
             load_cache(&options, &registry, handlers.concat(), &store, &stop).await?;
         let key = options.service_account_key.as_deref();
-        let accounts = ServiceAccountTokens::new(&registry, key, &options.service_account_issuer)?;
+        let accounts = ServiceAccountTokens::new(&registry, key, &options.access.service_accounts)?;
         let ranges = Ranges {
             service_cidrs: options.service_cidrs.clone(),
             node_ports: options.node_ports.clone(),
@@ -400,10 +400,10 @@ fn token_authenticator(
     let configured = match &options.access.authentication_config {
         None => Arc::new(ArcSwap::from_pointee(Configured::new(anonymous))),
         Some(path) => {
-            let issuer = options.service_account_issuer.clone();
+            let issuers = options.access.service_accounts.issuers.clone();
             let cache = Arc::clone(cache);
             config_file::live(path, stop, move |text| {
-                Configured::parse(text, &issuer, anonymous, &cache)
+                Configured::parse(text, &issuers, anonymous, &cache)
             })?
         }
     };

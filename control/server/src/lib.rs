@@ -73,7 +73,7 @@ pub use membership::{ServerEntry, has_joined, join, list_servers, remove_server}
 pub use network_controller::{publish_cluster_policy, run_network_controller, run_scale_to_zero};
 pub use pki::{Identity, Phase, Version};
 pub use rotation::{RotationStatus, advance_rotation, cluster_trust, rotation_status};
-pub use skep_apiserver::{AccessOptions, AuditOptions, dns_address};
+pub use skep_apiserver::{AccessOptions, AuditOptions, ServiceAccountOptions, dns_address};
 pub use skep_backup::{Place, Schedule};
 pub use skep_controllers::{
     CloudPlugin, IssuedCertificate, PodRange, PodRangeError, ScaleToZeroAddon,

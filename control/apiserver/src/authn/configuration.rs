@@ -128,9 +128,9 @@ fn ensure(holds: bool, field: impl Into<String>, why: &str) -> Result<(), String
 }
 
 impl Configuration {
-    /// Reads a configuration, YAML or JSON. `own_issuer` is the issuer of service account tokens.
+    /// Reads a configuration, YAML or JSON. `own_issuers` issue service account tokens.
     /// The error names the field. Expressions are not checked here.
-    pub(super) fn parse(text: &str, own_issuer: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str, own_issuers: &[String]) -> Result<Self, String> {
         let new: Self = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
         ensure(
             new.kind == "AuthenticationConfiguration",
@@ -142,7 +142,7 @@ impl Configuration {
             "apiVersion",
             "must be apiserver.config.k8s.io/v1",
         )?;
-        let mut issuers = HashSet::from([own_issuer]);
+        let mut issuers: HashSet<&String> = own_issuers.iter().collect();
         let mut discovery = HashSet::new();
         for (number, jwt) in new.jwt.iter().enumerate() {
             let at = format!("jwt[{number}]");

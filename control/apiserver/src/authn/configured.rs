@@ -24,18 +24,18 @@ impl Configured {
     }
 
     /// Reads a configuration, and starts to fetch the issuers' keys. Must be called inside a tokio
-    /// runtime. `own_issuer` issues service account tokens. `anonymous` applies if the
+    /// runtime. `own_issuers` issue service account tokens. `anonymous` applies if the
     /// configuration does not set it.
     ///
     /// # Errors
     /// The configuration is invalid. The error names the field.
     pub(crate) fn parse(
         text: &str,
-        own_issuer: &str,
+        own_issuers: &[String],
         anonymous: bool,
         cache: &Arc<Cache>,
     ) -> Result<Self, String> {
-        let configuration = Configuration::parse(text, own_issuer)?;
+        let configuration = Configuration::parse(text, own_issuers)?;
         let issuers = configuration.jwt.iter().enumerate();
         let issuers = issuers
             .map(|(number, jwt)| JwtAuthenticator::new(jwt, &format!("jwt[{number}]"), cache));

@@ -1,56 +1,114 @@
-//! Signed tokens (JWT) with ES256.
+//! Signed tokens (JWT) with ES256 or RS256.
 
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 
+mod der;
 mod provider;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use ring::rand::SystemRandom;
-use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
-use rustls_pki_types::PrivatePkcs8KeyDer;
-use rustls_pki_types::pem::PemObject;
+use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair, RsaKeyPair};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-/// The bytes before the point of a P-256 key in its `SubjectPublicKeyInfo` (RFC 5480).
-const PUBLIC_KEY_HEAD: [u8; 26] = [
-    0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
-    0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
-];
 const COORDINATE_LEN: usize = 32;
+/// The lengths of the RSA moduli with which ring verifies, in bytes.
+const MODULUS_LENS: std::ops::RangeInclusive<usize> = 256..=1_024;
 
 /// Why a key cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    /// The key is not PKCS#8 in PEM.
-    #[error("service account key is not PKCS#8 in PEM")]
-    Pem(#[source] rustls_pki_types::pem::Error),
-    /// The key is not a P-256 key.
-    #[error("service account key is not an ECDSA P-256 key: {0}")]
-    Key(ring::error::KeyRejected),
+    /// The text is not PEM.
+    #[error("service account key is not valid PEM: {0}")]
+    Pem(pem::PemError),
+    /// The text has no key of the needed kind.
+    #[error("found no unencrypted {0} for service account tokens")]
+    Missing(&'static str),
+    /// The key has another algorithm or size.
+    #[error("service account key must be ECDSA P-256, or RSA with 2,048 to 4,096 bits")]
+    Unsupported,
     /// The system's random number generator failed.
     #[error("failed to generate service account key")]
     Random,
 }
 
-/// Signs and verifies tokens.
-pub(crate) struct SigningKey {
-    encoding: EncodingKey,
+/// Verifies tokens.
+#[derive(Clone)]
+pub(crate) struct PublicKey {
+    algorithm: Algorithm,
     decoding: DecodingKey,
     id: String,
-    /// Uncompressed: 4, x, y.
-    point: Vec<u8>,
+    jwk: Value,
 }
 
-impl SigningKey {
-    /// All keys in a PEM text.
-    pub(crate) fn all_from_pem(pem: &str) -> Result<Vec<Self>, KeyError> {
-        let keys = PrivatePkcs8KeyDer::pem_slice_iter(pem.as_bytes());
-        keys.map(|der| Self::from_der(der.map_err(KeyError::Pem)?.secret_pkcs8_der()))
-            .collect()
+/// Signs tokens.
+#[derive(Clone)]
+pub(crate) struct SigningKey {
+    encoding: EncodingKey,
+    pub(crate) public: PublicKey,
+}
+
+impl PublicKey {
+    /// All keys in a PEM text, which may be public or private ones. There is at least one.
+    pub(crate) fn all_from_pem(text: &str) -> Result<Vec<Self>, KeyError> {
+        let mut keys = Vec::new();
+        for block in pem::parse_many(text).map_err(KeyError::Pem)? {
+            let der = block.contents();
+            match block.tag() {
+                "PUBLIC KEY" => {
+                    let (algorithm, key) =
+                        der::decode_key_info(der).ok_or(KeyError::Unsupported)?;
+                    keys.push(Self::new(algorithm, &key)?);
+                }
+                "RSA PUBLIC KEY" => keys.push(Self::new(Algorithm::RS256, der)?),
+                _ => keys.extend(SigningKey::from_block(&block)?.map(|key| key.public)),
+            }
+        }
+
+        if keys.is_empty() {
+            return Err(KeyError::Missing("public or private key"));
+        }
+        Ok(keys)
+    }
+
+    /// `key` is PKCS#1 for RSA, or else an uncompressed point.
+    fn new(algorithm: Algorithm, key: &[u8]) -> Result<Self, KeyError> {
+        provider::install();
+        let text = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
+        let (decoding, mut jwk) = match (algorithm, key) {
+            (Algorithm::RS256, _) => {
+                let (n, e) = der::decode_rsa(key)
+                    .filter(|(n, _)| MODULUS_LENS.contains(&n.len()))
+                    .ok_or(KeyError::Unsupported)?;
+                let jwk = json!({"kty": "RSA", "alg": "RS256", "n": text(&n), "e": text(&e)});
+                (DecodingKey::from_rsa_der(key), jwk)
+            }
+            (_, [4, point @ ..]) if point.len() == 2 * COORDINATE_LEN => {
+                let (x, y) = point.split_at(COORDINATE_LEN);
+                let jwk = json!({
+                    "kty": "EC", "alg": "ES256", "crv": "P-256", "x": text(x), "y": text(y),
+                });
+                (DecodingKey::from_ec_der(key), jwk)
+            }
+            _ => return Err(KeyError::Unsupported),
+        };
+
+        // As upstream, so that tools which compute a JWKS from the key file get the same ID.
+        let info = der::encode_key_info(algorithm, key);
+        let id = text(ring::digest::digest(&ring::digest::SHA256, &info).as_ref());
+        if let Some(members) = jwk.as_object_mut() {
+            members.insert("use".to_owned(), "sig".into());
+            members.insert("kid".to_owned(), id.as_str().into());
+        }
+        Ok(Self {
+            algorithm,
+            decoding,
+            id,
+            jwk,
+        })
     }
 
     /// The `kid` in the headers of its tokens.
@@ -58,25 +116,66 @@ impl SigningKey {
         &self.id
     }
 
+    /// The key as a JWK (RFC 7517).
+    pub(crate) fn jwk(&self) -> &Value {
+        &self.jwk
+    }
+
+    /// Verifies the signature and returns the claims. The caller checks expiry and audience.
+    pub(crate) fn verify<T: DeserializeOwned>(
+        &self,
+        token: &str,
+    ) -> Result<T, jsonwebtoken::errors::Error> {
+        let mut validation = Validation::new(self.algorithm);
+        validation.required_spec_claims.clear();
+        (validation.validate_exp, validation.validate_aud) = (false, false);
+        jsonwebtoken::decode(token, &self.decoding, &validation).map(|data| data.claims)
+    }
+}
+
+impl SigningKey {
+    /// The first private key in a PEM text.
+    pub(crate) fn from_pem(text: &str) -> Result<Self, KeyError> {
+        let blocks = pem::parse_many(text).map_err(KeyError::Pem)?;
+        let mut keys = blocks
+            .iter()
+            .filter_map(|block| Self::from_block(block).transpose());
+        keys.next().ok_or(KeyError::Missing("private key"))?
+    }
+
     /// Generates a random key. It is lost when the process ends.
     pub(crate) fn generate() -> Result<Self, KeyError> {
         let key =
             EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new());
-        Self::from_der(key.map_err(|_| KeyError::Random)?.as_ref())
+        Self::from_pkcs8(key.map_err(|_| KeyError::Random)?.as_ref())
     }
 
-    fn from_der(der: &[u8]) -> Result<Self, KeyError> {
-        provider::install();
+    /// `None` if the block is no private key, such as the parameters that `openssl ecparam` writes.
+    fn from_block(block: &pem::Pem) -> Result<Option<Self>, KeyError> {
+        let der = block.contents();
+        let key = match block.tag() {
+            "PRIVATE KEY" => Self::from_pkcs8(der),
+            "RSA PRIVATE KEY" => Self::from_pkcs8(&der::encode_pkcs8(Algorithm::RS256, der)),
+            "EC PRIVATE KEY" => Self::from_pkcs8(&der::encode_pkcs8(Algorithm::ES256, der)),
+            _ => return Ok(None),
+        };
+        key.map(Some)
+    }
+
+    fn from_pkcs8(der: &[u8]) -> Result<Self, KeyError> {
+        if let Ok(pair) = RsaKeyPair::from_pkcs8(der) {
+            return Ok(Self {
+                encoding: EncodingKey::from_rsa_der(der),
+                public: PublicKey::new(Algorithm::RS256, pair.public_key().as_ref())?,
+            });
+        }
+
         let pair =
             EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, der, &SystemRandom::new());
-        let point = pair.map_err(KeyError::Key)?.public_key().as_ref().to_vec();
-        let info = [&PUBLIC_KEY_HEAD[..], &point].concat();
-        let digest = ring::digest::digest(&ring::digest::SHA256, &info);
+        let pair = pair.map_err(|_| KeyError::Unsupported)?;
         Ok(Self {
             encoding: EncodingKey::from_ec_der(der),
-            decoding: DecodingKey::from_ec_der(&point),
-            id: URL_SAFE_NO_PAD.encode(digest.as_ref()),
-            point,
+            public: PublicKey::new(Algorithm::ES256, pair.public_key().as_ref())?,
         })
     }
 
@@ -86,34 +185,10 @@ impl SigningKey {
     ) -> Result<String, jsonwebtoken::errors::Error> {
         let header = Header {
             typ: None,
-            kid: Some(self.id.clone()),
-            ..Header::new(Algorithm::ES256)
+            kid: Some(self.public.id.clone()),
+            ..Header::new(self.public.algorithm)
         };
         jsonwebtoken::encode(&header, claims, &self.encoding)
-    }
-
-    /// Verifies the signature and returns the claims. The caller checks expiry and audience.
-    pub(crate) fn verify<T: DeserializeOwned>(
-        &self,
-        token: &str,
-    ) -> Result<T, jsonwebtoken::errors::Error> {
-        let mut validation = Validation::new(Algorithm::ES256);
-        validation.required_spec_claims.clear();
-        (validation.validate_exp, validation.validate_aud) = (false, false);
-        jsonwebtoken::decode(token, &self.decoding, &validation).map(|data| data.claims)
-    }
-
-    /// The public key as a JWK (RFC 7517).
-    pub(crate) fn public(&self) -> Value {
-        let (x, y) = self
-            .point
-            .get(1..)
-            .and_then(|point| point.split_at_checked(COORDINATE_LEN))
-            .unwrap_or_default();
-        json!({
-            "use": "sig", "kty": "EC", "kid": self.id, "crv": "P-256", "alg": "ES256",
-            "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y),
-        })
     }
 }
 
@@ -126,8 +201,9 @@ mod tests {
     #[test]
     fn only_own_tokens_are_verified() {
         let key = SigningKey::generate().unwrap();
-        let other = SigningKey::generate().unwrap();
+        let other = SigningKey::generate().unwrap().public;
         let token = key.sign(&json!({"sub": "a"})).unwrap();
+        let key = key.public;
         assert_eq!(key.verify::<Value>(&token).unwrap(), json!({"sub": "a"}));
         assert!(matches!(
             other.verify::<Value>(&token).unwrap_err().kind(),
@@ -156,6 +232,6 @@ mod tests {
                 .kind(),
             ErrorKind::Json(_)
         ));
-        assert_eq!(key.public()["x"].as_str().unwrap().len(), 43);
+        assert_eq!(key.jwk()["x"].as_str().unwrap().len(), 43);
     }
 }

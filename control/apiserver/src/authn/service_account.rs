@@ -1,9 +1,10 @@
-//! Service account tokens (`pkg/serviceaccount`). The cluster's own key signs them, and each is
-//! bound to an object that must exist.
+//! Service account tokens (`pkg/serviceaccount`). The cluster's own key or the operator's signs
+//! them, and each is bound to an object that must exist.
 //!
-//! Tokens use ES256 because ring, the crypto library in use, cannot generate RSA keys.
+//! A running pod's token outlives a change of the issuer (ADR 424).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -14,10 +15,11 @@ use skep_https::{Connection, PREVIOUS_TOKEN_ANNOTATION};
 use skep_registry::Registry;
 use tokio::sync::watch;
 
-use super::jwt::{KeyError, SigningKey};
+use super::jwt::{KeyError, PublicKey, SigningKey};
 use super::token_cache::TokenCache;
 use crate::cache::Cache;
 use crate::object::{self, Cached, Served};
+use crate::options::{Error, ServiceAccountOptions};
 use crate::request::UserInfo;
 
 /// The length of a service account token whose verification is cached. A longer one is verified for
@@ -100,32 +102,64 @@ enum TokenClaims {
 /// The keys in use, and the tokens that they have verified.
 struct Keys {
     signing: SigningKey,
-    /// During a rotation, the next key or the previous one.
-    others: Vec<SigningKey>,
+    /// The signing key first, each once.
+    trusted: Vec<PublicKey>,
     /// Each token's claims, with the ID of its key.
     token_cache: TokenCache<(String, TokenClaims)>,
 }
 
+/// The keys in the operator's files, which no rotation replaces.
+struct GivenKeys {
+    signing: Option<SigningKey>,
+    trusted: Vec<PublicKey>,
+}
+
+impl GivenKeys {
+    fn read(options: &ServiceAccountOptions) -> Result<Self, Error> {
+        let signing = options.signing_key_file.as_deref();
+        let signing = signing.map(|path| read_key_file(path, SigningKey::from_pem));
+        let mut trusted = Vec::new();
+        for path in &options.key_files {
+            trusted.extend(read_key_file(path, PublicKey::all_from_pem)?);
+        }
+        Ok(Self {
+            signing: signing.transpose()?,
+            trusted,
+        })
+    }
+}
+
+fn read_key_file<T>(path: &Path, parse: fn(&str) -> Result<T, KeyError>) -> Result<T, Error> {
+    let invalid = |reason| Error::ConfigFile {
+        path: path.to_owned(),
+        reason,
+    };
+    let text = std::fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
+    parse(&text).map_err(|error| invalid(error.to_string()))
+}
+
 impl Keys {
-    fn new(pem: Option<&str>) -> Result<Self, KeyError> {
-        let mut keys = pem
-            .map_or_else(
-                || Ok(vec![SigningKey::generate()?]),
-                SigningKey::all_from_pem,
-            )?
-            .into_iter();
-        let signing = keys
-            .next()
-            .ok_or(KeyError::Pem(rustls_pki_types::pem::Error::NoItemsFound))?;
+    /// `pem` has the cluster's key, and during a rotation the next one or the previous one.
+    fn new(pem: Option<&str>, given: &GivenKeys) -> Result<Self, KeyError> {
+        let signing = match &given.signing {
+            Some(key) => key.clone(),
+            None => pem.map_or_else(SigningKey::generate, SigningKey::from_pem)?,
+        };
+
+        let mut trusted = vec![signing.public.clone()];
+        trusted.extend(pem.map_or(Ok(Vec::new()), PublicKey::all_from_pem)?);
+        trusted.extend(given.trusted.iter().cloned());
+        let mut ids = BTreeSet::new();
+        trusted.retain(|key| ids.insert(key.id().to_owned()));
         Ok(Self {
             signing,
-            others: keys.collect(),
+            trusted,
             token_cache: TokenCache::default(),
         })
     }
 
-    fn all(&self) -> impl Iterator<Item = &SigningKey> {
-        std::iter::once(&self.signing).chain(&self.others)
+    fn all(&self) -> impl Iterator<Item = &PublicKey> {
+        self.trusted.iter()
     }
 }
 
@@ -134,8 +168,8 @@ pub(crate) struct ServiceAccountTokens {
     keys: ArcSwap<Keys>,
     /// The IDs of the keys that were removed.
     dropped: watch::Sender<Vec<String>>,
-    issuer: String,
-    audiences: Vec<String>,
+    given_keys: GivenKeys,
+    options: ServiceAccountOptions,
     accounts: Option<Served>,
     secrets: Option<Served>,
     pods: Option<Served>,
@@ -148,14 +182,15 @@ impl ServiceAccountTokens {
     pub(crate) fn new(
         registry: &Arc<Registry>,
         key: Option<&str>,
-        issuer: &str,
-    ) -> Result<Self, KeyError> {
+        options: &ServiceAccountOptions,
+    ) -> Result<Self, Error> {
         let find = |plural| Served::find(registry, "", "v1", plural);
+        let given_keys = GivenKeys::read(options)?;
         Ok(Self {
-            keys: ArcSwap::from_pointee(Keys::new(key)?),
+            keys: ArcSwap::from_pointee(Keys::new(key, &given_keys)?),
             dropped: watch::Sender::default(),
-            issuer: issuer.to_owned(),
-            audiences: vec![issuer.to_owned()],
+            given_keys,
+            options: options.clone(),
             accounts: find("serviceaccounts"),
             secrets: find("secrets"),
             pods: find("pods"),
@@ -163,10 +198,10 @@ impl ServiceAccountTokens {
         })
     }
 
-    /// Signs with the first key in a PEM text from now on, and accepts the tokens of all of them.
-    /// Returns the ID of the first.
+    /// Replaces the cluster's keys with those in a PEM text. The first one signs, unless the
+    /// operator's does. Returns the ID of the signing key.
     pub(crate) fn replace_keys(&self, pem: &str) -> Result<String, KeyError> {
-        let keys = Arc::new(Keys::new(Some(pem))?);
+        let keys = Arc::new(Keys::new(Some(pem), &self.given_keys)?);
         let before = self.keys.swap(Arc::clone(&keys));
         for key in before
             .all()
@@ -175,7 +210,7 @@ impl ServiceAccountTokens {
             self.dropped
                 .send_modify(|dropped| dropped.push(key.id().to_owned()));
         }
-        Ok(keys.signing.id().to_owned())
+        Ok(keys.signing.public.id().to_owned())
     }
 
     /// A reference to an object that a token may be bound to.
@@ -203,7 +238,15 @@ impl ServiceAccountTokens {
 
     /// The audiences that this server accepts.
     pub(crate) fn audiences(&self) -> &[String] {
-        &self.audiences
+        match self.options.audiences.as_slice() {
+            [] => &self.options.issuers,
+            audiences => audiences,
+        }
+    }
+
+    /// The issuer of new tokens.
+    fn issuer(&self) -> &str {
+        self.options.issuers.first().map_or("", String::as_str)
     }
 
     /// Issues a token that is valid from now to `expires`.
@@ -219,7 +262,7 @@ impl ServiceAccountTokens {
             aud: audiences.to_vec(),
             exp: expires.as_second(),
             iat: now.as_second(),
-            iss: self.issuer.clone(),
+            iss: self.issuer().to_owned(),
             jti: id.to_owned(),
             nbf: now.as_second(),
             sub: user_name(&private.namespace, &private.serviceaccount.name),
@@ -275,7 +318,7 @@ impl ServiceAccountTokens {
             TokenClaims::Legacy(claims) => {
                 self.check_legacy(cache, claims, token, now)
                     .map_err(TokenError::Invalid)?;
-                let good = accepted(&self.audiences, audiences).map_err(TokenError::Invalid)?;
+                let good = accepted(self.audiences(), audiences).map_err(TokenError::Invalid)?;
                 let account = ObjectRef {
                     name: claims.account.clone(),
                     uid: claims.uid.clone(),
@@ -288,7 +331,9 @@ impl ServiceAccountTokens {
             TokenClaims::Bound(claims) => {
                 self.check(cache, claims, now)
                     .map_err(TokenError::Invalid)?;
-                let good = accepted(&claims.aud, audiences).map_err(TokenError::Invalid)?;
+                let good = accepted(&claims.aud, audiences)
+                    .or_else(|why| self.accepted_as_own(claims, audiences).ok_or(why))
+                    .map_err(TokenError::Invalid)?;
                 Ok((
                     user_info(
                         &claims.private.namespace,
@@ -318,11 +363,25 @@ impl ServiceAccountTokens {
             ));
         }
         let claims: Claims = serde_json::from_value(claims).map_err(read)?;
-        if claims.iss == self.issuer {
+        // A pod may have got its token before the issuer changed, or from a server that is ahead.
+        if self.options.issuers.contains(&claims.iss) || claims.private.pod.is_some() {
             Ok((key, TokenClaims::Bound(claims.into())))
         } else {
             Err(TokenError::OtherIssuer)
         }
+    }
+
+    /// The server's audiences among `wanted`, if a pod got this token for the API server, under
+    /// other audiences.
+    fn accepted_as_own(&self, claims: &Claims, wanted: &[String]) -> Option<Vec<String>> {
+        // Only the token that every pod gets for the API server has this claim.
+        let is_default_token = claims.private.warnafter.is_some();
+        let has_default_audience =
+            self.options.audiences.is_empty() && claims.aud.contains(&claims.iss);
+        if claims.private.pod.is_none() || !(is_default_token || has_default_audience) {
+            return None;
+        }
+        accepted(self.audiences(), wanted).ok()
     }
 
     fn check(&self, cache: &Cache, claims: &Claims, now: Timestamp) -> Result<(), String> {
@@ -401,20 +460,29 @@ impl ServiceAccountTokens {
     /// The OpenID discovery document or the key set at a path, with its media type. Others verify
     /// tokens with them. `address` is this server's address.
     pub(crate) fn document(&self, path: &[String], address: &str) -> Option<(&'static str, Value)> {
+        // As upstream: discovery is defined only for such an issuer.
+        if !self.issuer().starts_with("https://") {
+            return None;
+        }
+
+        let keys = self.keys.load();
         let path: Vec<&str> = path.iter().map(String::as_str).collect();
         match path.as_slice() {
-            [".well-known", "openid-configuration"] => Some((
-                "application/json",
-                json!({
-                    "issuer": self.issuer,
-                    "jwks_uri": format!("https://{address}/openid/v1/jwks"),
+            [".well-known", "openid-configuration"] => {
+                let own_uri = format!("https://{address}/openid/v1/jwks");
+                let algorithms: BTreeSet<_> =
+                    keys.all().map(|key| key.jwk()["alg"].as_str()).collect();
+                let document = json!({
+                    "issuer": self.issuer(),
+                    "jwks_uri": self.options.jwks_uri.as_ref().unwrap_or(&own_uri),
                     "response_types_supported": ["id_token"],
                     "subject_types_supported": ["public"],
-                    "id_token_signing_alg_values_supported": ["ES256"],
-                }),
-            )),
+                    "id_token_signing_alg_values_supported": algorithms,
+                });
+                Some(("application/json", document))
+            }
             ["openid", "v1", "jwks"] => {
-                let keys: Vec<Value> = self.keys.load().all().map(SigningKey::public).collect();
+                let keys: Vec<&Value> = keys.all().map(PublicKey::jwk).collect();
                 Some(("application/jwk-set+json", json!({"keys": keys})))
             }
             _ => None,
@@ -424,7 +492,7 @@ impl ServiceAccountTokens {
 
 /// The requested audiences that the token has. There must be at least one.
 fn accepted(audiences: &[String], wanted: &[String]) -> Result<Vec<String>, String> {
-    let requested = std::collections::BTreeSet::from_iter(wanted);
+    let requested = BTreeSet::from_iter(wanted);
     let good: Vec<String> = audiences
         .iter()
         .filter(|it| requested.contains(it))

@@ -320,6 +320,13 @@ fn check_node(
     };
     match spec.audiences.as_deref().unwrap_or_default() {
         [audience] if is_allowed(audience) => Ok(()),
+        // A request without audiences has got all of the server's.
+        all @ [_, _, ..]
+            if all == context.tokens.accounts.audiences()
+                && all.iter().all(|audience| is_allowed(audience)) =>
+        {
+            Ok(())
+        }
         [audience] => refuse(&format!(
             "audience {audience:?} not found in pod spec volume, system:node:{node} is not authorized to request tokens for this audience"
         )),

@@ -1,14 +1,18 @@
 //! Service account tokens: how they are issued and used, and that they expire with the object to
 //! which they are bound.
 
+use std::path::Path;
+use std::process::Command;
+
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, ServiceAccount};
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use serde_json::{Value, json};
+use skep_apiserver::{ApiServer, Options, ServiceAccountOptions};
 use skep_codec::from_value;
 
-use crate::harness::{Server, refusal};
+use crate::harness::{Server, options, refusal};
 use crate::listening::Listening;
 
 const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
@@ -433,4 +437,114 @@ async fn pods_get_a_token_volume_or_are_refused() {
             &json!(true)
         )
     );
+}
+
+/// Runs openssl in a directory.
+fn openssl(dir: &Path, args: &str) {
+    let mut command = Command::new("openssl");
+    let output = command.args(args.split(' ')).current_dir(dir).output();
+    assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+}
+
+fn cluster_key() -> String {
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256);
+    key.unwrap().serialize_pem()
+}
+
+/// The options of a cluster whose own key is `key`.
+fn options_with(key: &str, accounts: ServiceAccountOptions) -> Options {
+    let mut options = options(&["ServiceAccount"]);
+    options.service_account_key = Some(key.to_owned());
+    options.access.service_accounts = accounts;
+    options
+}
+
+async fn is_accepted(api: &ApiServer, token: &str) -> bool {
+    let review = json!({"spec": {"token": token}}).to_string();
+    let request = http::Request::post("/apis/authentication.k8s.io/v1/tokenreviews")
+        .header("content-type", "application/json")
+        .body(review.into_bytes());
+    let client = api.client("system:kube-test", &["system:masters"]);
+    let answer: Value = client.request(request.unwrap()).await.unwrap();
+    answer["status"]["authenticated"] == true
+}
+
+#[tokio::test]
+async fn only_the_tokens_of_pods_outlive_their_issuer_and_audience() {
+    let key = cluster_key();
+    let server = Server::start_with(options_with(&key, ServiceAccountOptions::default())).await;
+    account(&server, "bot").await;
+    let pod = bound_to(&pod(&server, "p", "bot", "n").await);
+    let mut tokens = Vec::new();
+    for spec in [
+        json!({"boundObjectRef": pod, "expirationSeconds": 3607}),
+        json!({"boundObjectRef": pod}),
+        json!({}),
+        json!({"boundObjectRef": pod, "expirationSeconds": 3607, "audiences": ["vault"]}),
+    ] {
+        tokens.push(token(&server, "bot", spec).await);
+    }
+
+    let new = "https://new.example";
+    for (issuers, audiences, expected) in [
+        (&[new, ISSUER][..], &[][..], [true, true, true, false]),
+        (&[new], &[], [true, true, false, false]),
+        (&[new], &[ISSUER], [true, true, false, false]),
+        (&[new, ISSUER], &["api"], [true, false, false, false]),
+    ] {
+        let owned = |all: &[&str]| all.iter().map(ToString::to_string).collect();
+        let accounts = ServiceAccountOptions {
+            issuers: owned(issuers),
+            audiences: owned(audiences),
+            ..ServiceAccountOptions::default()
+        };
+        let api = server.restarted_with(options_with(&key, accounts)).await;
+        let accepted = tokens.iter().map(|token| is_accepted(&api, token));
+        let accepted = futures::future::join_all(accepted).await;
+        assert_eq!(accepted, expected, "{issuers:?} {audiences:?}");
+    }
+}
+
+#[tokio::test]
+async fn keys_are_read_in_the_forms_that_openssl_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let own = cluster_key();
+    for (generate, export, algorithm) in [
+        ("genrsa -out key", "rsa -pubout", "RS256"),
+        (
+            "genrsa -traditional -out key",
+            "rsa -RSAPublicKey_out",
+            "RS256",
+        ),
+        (
+            "ecparam -genkey -name prime256v1 -out key",
+            "ec -pubout",
+            "ES256",
+        ),
+    ] {
+        openssl(dir, generate);
+        openssl(dir, &format!("{export} -in key -out public"));
+        let signing = ServiceAccountOptions {
+            signing_key_file: Some(dir.join("key")),
+            ..ServiceAccountOptions::default()
+        };
+        let server = Server::start_with(options_with(&own, signing)).await;
+        account(&server, "bot").await;
+        let token = token(&server, "bot", json!({})).await;
+        let header = jsonwebtoken::decode_header(&token).unwrap();
+        let (_, keys) = server.json("GET", "/openid/v1/jwks", &Value::Null).await;
+        assert_eq!(keys["keys"][0]["alg"], algorithm);
+        assert_eq!(keys["keys"][0]["kid"], header.kid.unwrap());
+
+        for key_files in [Vec::new(), vec![dir.join("public")], vec![dir.join("key")]] {
+            let is_trusted = !key_files.is_empty();
+            let verifying = ServiceAccountOptions {
+                key_files,
+                ..ServiceAccountOptions::default()
+            };
+            let api = server.restarted_with(options_with(&own, verifying)).await;
+            assert_eq!(is_accepted(&api, &token).await, is_trusted, "{generate}");
+        }
+    }
 }

@@ -6,7 +6,8 @@ use jsonwebtoken::signature::{Error, Signer, Verifier};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey};
 use ring::rand::SystemRandom;
 use ring::signature::{
-    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, UnparsedPublicKey,
+    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair,
+    RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_SHA256, RsaKeyPair, UnparsedPublicKey,
 };
 
 static PROVIDER: CryptoProvider = CryptoProvider {
@@ -15,8 +16,7 @@ static PROVIDER: CryptoProvider = CryptoProvider {
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-/// Installs the provider for the process. A provider that was installed earlier also works if it
-/// supports ES256.
+/// Installs the provider for the process. Its private keys are PKCS#8, also those of RSA.
 pub(super) fn install() {
     let _ = PROVIDER.install_default();
 }
@@ -39,41 +39,74 @@ impl JwtSigner for Es256Signer {
     }
 }
 
-struct Es256Verifier(UnparsedPublicKey<Vec<u8>>);
+struct Rs256Signer(RsaKeyPair);
 
-impl Verifier<Vec<u8>> for Es256Verifier {
-    fn verify(&self, message: &[u8], signature: &Vec<u8>) -> std::result::Result<(), Error> {
-        self.0.verify(message, signature).map_err(|_| Error::new())
+impl Signer<Vec<u8>> for Rs256Signer {
+    fn try_sign(&self, message: &[u8]) -> std::result::Result<Vec<u8>, Error> {
+        let mut signature = vec![0; self.0.public().modulus_len()];
+        self.0
+            .sign(
+                &RSA_PKCS1_SHA256,
+                &SystemRandom::new(),
+                message,
+                &mut signature,
+            )
+            .map_err(|_| Error::new())?;
+        Ok(signature)
     }
 }
 
-impl JwtVerifier for Es256Verifier {
+impl JwtSigner for Rs256Signer {
     fn algorithm(&self) -> Algorithm {
-        Algorithm::ES256
+        Algorithm::RS256
+    }
+}
+
+struct RingVerifier {
+    algorithm: Algorithm,
+    key: UnparsedPublicKey<Vec<u8>>,
+}
+
+impl Verifier<Vec<u8>> for RingVerifier {
+    fn verify(&self, message: &[u8], signature: &Vec<u8>) -> std::result::Result<(), Error> {
+        self.key
+            .verify(message, signature)
+            .map_err(|_| Error::new())
+    }
+}
+
+impl JwtVerifier for RingVerifier {
+    fn algorithm(&self) -> Algorithm {
+        self.algorithm
     }
 }
 
 fn signer(algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner>> {
-    if *algorithm != Algorithm::ES256 {
-        return Err(ErrorKind::InvalidAlgorithm.into());
+    let der = key.as_bytes();
+    match algorithm {
+        Algorithm::ES256 => {
+            let random = SystemRandom::new();
+            let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, der, &random);
+            let pair = pair.map_err(|_| ErrorKind::InvalidEcdsaKey)?;
+            Ok(Box::new(Es256Signer(pair)))
+        }
+        Algorithm::RS256 => {
+            let pair = RsaKeyPair::from_pkcs8(der).map_err(|_| ErrorKind::InvalidKeyFormat)?;
+            Ok(Box::new(Rs256Signer(pair)))
+        }
+        _ => Err(ErrorKind::InvalidAlgorithm.into()),
     }
-    let pair = EcdsaKeyPair::from_pkcs8(
-        &ECDSA_P256_SHA256_FIXED_SIGNING,
-        key.as_bytes(),
-        &SystemRandom::new(),
-    );
-    Ok(Box::new(Es256Signer(
-        pair.map_err(|_| ErrorKind::InvalidEcdsaKey)?,
-    )))
 }
 
 fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>> {
-    if *algorithm != Algorithm::ES256 {
-        return Err(ErrorKind::InvalidAlgorithm.into());
-    }
-    let point = key.try_get_as_bytes()?.to_vec();
-    Ok(Box::new(Es256Verifier(UnparsedPublicKey::new(
-        &ECDSA_P256_SHA256_FIXED,
-        point,
-    ))))
+    let bytes = key.try_get_as_bytes()?.to_vec();
+    let key = match algorithm {
+        Algorithm::ES256 => UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, bytes),
+        Algorithm::RS256 => UnparsedPublicKey::new(&RSA_PKCS1_2048_8192_SHA256, bytes),
+        _ => return Err(ErrorKind::InvalidAlgorithm.into()),
+    };
+    Ok(Box::new(RingVerifier {
+        algorithm: *algorithm,
+        key,
+    }))
 }
