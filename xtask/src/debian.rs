@@ -192,6 +192,23 @@ pub(crate) fn coturn() -> Result<PathBuf> {
     )
 }
 
+/// Returns the archive with HAProxy and a verifier of OIDC tokens.
+pub(crate) fn add_ons() -> Result<PathBuf> {
+    images(
+        "add-ons",
+        &[
+            Recipe {
+                name: "localhost/debian-haproxy:2",
+                packages: &["haproxy"],
+            },
+            Recipe {
+                name: "localhost/debian-pyjwt:2",
+                packages: &["python3-jwt", "python3-cryptography"],
+            },
+        ],
+    )
+}
+
 /// Returns an archive of images. Builds it if it is missing or Debian has newer packages.
 pub(crate) fn images(name: &str, recipes: &[Recipe]) -> Result<PathBuf> {
     let directory = paths::images().join(name);

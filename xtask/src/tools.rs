@@ -26,9 +26,14 @@ const LONG_VARIABLES: &[Variable] = &[
     ("SKEP_APPLICATIONS", debian::archive),
     ("SKEP_CONTAINERD", debian::containerd),
     ("SKEP_COTURN", debian::coturn),
+    ("SKEP_ADD_ONS", debian::add_ons),
+    ("SKEP_ARGO_CD", argo_cd),
     ("SKEP_BIRD", || debian::root("bird2")),
     ("SKEP_FRR", || debian::root("frr")),
 ];
+
+/// The newest Argo CD that conda-forge has.
+const ARGO_CD: &str = "3.4.3";
 
 /// Helm, and an older kubectl.
 pub(crate) const HELM: Tool = Tool {
@@ -72,11 +77,24 @@ pub(crate) fn variables(has_long: bool) -> Vec<(&'static str, PathBuf)> {
         match download() {
             Ok(path) => variables.push((variable, path)),
             Err(error) => say(&format!(
-                "failed to set up {variable}; tests that need it will fail: {error:#}"
+                "failed to set up {variable}; tests that need it will fail or be skipped: {error:#}"
             )),
         }
     }
     variables
+}
+
+/// Returns the directory with `argocd`, which has all of Argo CD's components, and `redis-server`.
+fn argo_cd() -> Result<PathBuf> {
+    let prefix = paths::cache().join(format!("tools/argocd-{ARGO_CD}"));
+    let programs = prefix.join("bin");
+    if !programs.join("argocd").exists() {
+        conda(
+            &prefix,
+            &[&format!("argocd-cli=={ARGO_CD}"), "redis-server"],
+        )?;
+    }
+    Ok(programs)
 }
 
 /// Installs a crate's binary into the cache, unless `PATH` has this version or a newer one. Takes

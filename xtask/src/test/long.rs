@@ -5,7 +5,8 @@ const END_TO_END: [&str; 7] = [
     // systemd, a browser and routers.
     "test(/^(systemd|dashboard|bgp|racks)::/)",
     // Other projects' clients and servers.
-    "test(/^(applications|clients|operators|proxy|runtime|ingress::published)::/) | test(port_ranges::coturn)",
+    "test(/^(add_ons|applications|clients|operators|proxy|runtime|ingress::published)::/) \
+     | test(port_ranges::coturn)",
     // The rest need a cluster of their own. These stop, kill or freeze its daemons.
     "test(/^(drain|node|node_limits|rollouts|servers|upgrade|usual_paths)::/) | test(/^containerd_that_dies/) \
      | test(/^network_policy_denies/) | test(cluster_policy::a_domain_name) | test(devices::containers_get) \

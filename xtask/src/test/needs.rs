@@ -93,7 +93,7 @@ const NEEDS: [Need; 11] = [
 ];
 
 /// Requirements that only long tests have. `./x test --all` installs the packages.
-const LONG_NEEDS: [Need; 5] = [
+const LONG_NEEDS: [Need; 7] = [
     Need {
         what: "the package tinyproxy-bin",
         tests: "package(skep-e2e) & test(/^http_proxy::/)",
@@ -131,6 +131,18 @@ const LONG_NEEDS: [Need; 5] = [
         in_ci: false,
     },
     Need {
+        what: "apt-get, for HAProxy and PyJWT",
+        tests: "package(skep-e2e) & test(/^add_ons::(haproxy|oidc)::/)",
+        is_met: || is_installed("apt-get"),
+        in_ci: false,
+    },
+    Need {
+        what: "micromamba and git, for Argo CD",
+        tests: "package(skep-e2e) & test(/^add_ons::argo_cd::/)",
+        is_met: || is_installed("micromamba") && is_installed("git"),
+        in_ci: false,
+    },
+    Need {
         what: "an earlier release in SKEP_FORMER",
         tests: "test(servers_of_two_versions_work_together)",
         is_met: || std::env::var_os("SKEP_FORMER").is_some(),
@@ -147,6 +159,10 @@ pub(super) fn filterset(has_long: bool) -> String {
         filterset += &format!(" - ({})", need.tests);
     }
     filterset
+}
+
+fn is_installed(program: &str) -> bool {
+    read(Command::new(program).arg("--version")).is_ok()
 }
 
 fn exist(files: &[&str]) -> bool {

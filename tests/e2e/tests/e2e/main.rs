@@ -2,6 +2,7 @@
 #![allow(clippy::arithmetic_side_effects, clippy::unwrap_used)]
 
 mod access;
+mod add_ons;
 mod admission;
 mod aggregation;
 mod applications;
