@@ -110,10 +110,11 @@ pub fn is_known_sender(addr: &Ip, netns: u64) -> bool {
         || foreign_pod_netns(addr) != 0
 }
 
-/// A pod or a node as an owner.
+/// A pod or a node as an owner. The address may be [`Ip::of_cookie`].
 #[inline(always)]
 pub const fn sender_owner(addr: &Ip, netns: u64) -> u32 {
-    addr.words()[1].wrapping_mul(0x9e37_79b1) ^ addr.words()[3] ^ netns as u32
+    let [_, b, c, d] = addr.words();
+    b.wrapping_mul(0x9e37_79b1) ^ c.wrapping_mul(0x85eb_ca6b) ^ d ^ netns as u32
 }
 
 /// A receiver as an owner: its Service, or else the last word of its address.
