@@ -88,7 +88,7 @@ fn start_pods(fleet: &Fleet, node: &str) -> Result<()> {
         "metadata": {"generateName": "p"},
         "spec": {
             "nodeName": node,
-            "containers": [{"name": "c", "image": "docker.io/library/skep-pause:1"}],
+            "containers": [{"name": "c", "image": "skep-pause:1"}],
         },
     });
     let list = json!({"apiVersion": "v1", "kind": "List", "items": vec![pod; PODS]});

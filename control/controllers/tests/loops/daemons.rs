@@ -72,7 +72,8 @@ async fn runs_on(client: &Client, name: &str, image: &str, nodes: &[&str]) {
         let count = i32::try_from(nodes.len()).unwrap();
         status.observed_generation == set.metadata.generation
             && [status.desired_number_scheduled, status.number_ready] == [count; 2]
-            && [status.updated_number_scheduled, status.number_available] == [Some(count); 2]
+            && [status.updated_number_scheduled, status.number_available]
+                == [Some(count).filter(|count| *count != 0); 2]
             && pods.len() == nodes.len()
             && images == expected
     })

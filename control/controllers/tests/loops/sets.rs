@@ -349,6 +349,7 @@ async fn a_set_is_replaced_patched_scaled_and_deleted_with_others() {
         // A condition that another client set stays.
         let condition = json!([{
             "type": "Watched",
+            "lastTransitionTime": null,
             "status": "True",
             "reason": "E2E",
             "message": "set by a test",

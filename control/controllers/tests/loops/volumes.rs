@@ -71,8 +71,14 @@ async fn goes_through_its_life(api: &Api<DynamicObject>, spec: &Value) {
         .await
         .unwrap();
 
-    let condition =
-        json!([{"type": "Seen", "status": "True", "reason": "E2E", "message": "set by a test"}]);
+    let condition = json!([{
+        "type": "Seen",
+        "status": "True",
+        "reason": "E2E",
+        "message": "set by a test",
+        "lastProbeTime": null,
+        "lastTransitionTime": null,
+    }]);
     let status = if spec["csi"].is_null() {
         json!({"conditions": condition})
     } else {

@@ -50,11 +50,7 @@ pub fn note_opening(skb: u64, conntrack: Conntrack, layout: &KernelLayout, trace
                 note_answer(skb, layout, traced);
             }
         }
-        PROTO_UDP | PROTO_SCTP => {
-            if is_new_flow(original) {
-                report_connection(traced, 0);
-            }
-        }
+        PROTO_UDP | PROTO_SCTP if is_new_flow(original) => report_connection(traced, 0),
         _ => {}
     }
 }

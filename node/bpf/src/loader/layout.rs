@@ -294,6 +294,8 @@ mod tests {
         "FRAGMENT_QUEUE",
         "HANDOVERS",
         "HOPS",
+        "OBSERVED",
+        "OPENING",
         "SCRATCH",
         "UDP_TRACES",
         "WAITING_RATES",

@@ -261,7 +261,7 @@ fn load_program(program: &mut Program) -> Result<OwnedFd, ProgramError> {
         Program::SchedClassifier(program) => program.load()?,
         Program::RawTracePoint(program) => program.load()?,
         Program::BtfTracePoint(program) => {
-            program.load(OBSERVED_TRACEPOINT, &Btf::from_sys_fs()?)?
+            program.load(OBSERVED_TRACEPOINT, &Btf::from_sys_fs()?)?;
         }
         Program::Xdp(program) => program.load()?,
         _ => return Err(ProgramError::UnexpectedProgramType),
