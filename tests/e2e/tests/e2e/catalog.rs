@@ -245,7 +245,7 @@ impl Cluster for TestFleet {
     }
 
     fn busybox_outside(&self) -> Result<Command> {
-        Ok(self.fleet.router().command("busybox")?)
+        self.fleet.router().command("busybox")
     }
 }
 
