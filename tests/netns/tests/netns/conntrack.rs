@@ -541,9 +541,9 @@ fn the_maps_take_78_mib_and_hold_200_000_connections() {
         .netns
         .enter(|| (1..=4).for_each(flood))
         .unwrap();
-    assert_eq!(
-        [Metric::DropTableFull, Metric::CtEvicted].map(|metric| node.counter(metric)),
-        [0; 2]
-    );
+    assert_eq!(node.counter(Metric::CtEvicted), 0);
+    // A bucket has no overflow, and the seed is random (ADR 390). One run in a hundred has a
+    // connection that finds its bucket full, and fewer than one in a million has eight.
+    assert!(node.counter(Metric::DropTableFull) < 8);
     assert!(node.datapath().inspect().connection_counts().unwrap().open > 190_000);
 }
