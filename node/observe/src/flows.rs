@@ -230,11 +230,16 @@ fn send_history(
     sources: Sources,
     is_shown: &dyn Fn(IpAddr) -> bool,
 ) -> Result<(), Status> {
-    let kept = sources.counts.recent_flows(
-        kernel,
-        Duration::from_secs(watcher.wanted.since_s.into()),
-        &watcher.watch,
-    );
+    let since = Duration::from_secs(watcher.wanted.since_s.into());
+    let kept = sources.counts.recent_flows(kernel, since, &watcher.watch);
+    let has_gaps = sources.counts.has_gaps(kernel, since);
+    let gap = has_gaps
+        .map_err(|error| failed(&error))?
+        .then(|| v1::FlowEvent {
+            node: Some(sources.node.clone()),
+            lost: Some(0),
+            ..v1::FlowEvent::default()
+        });
     let mut decoder = Decoder {
         sources,
         runtime: Handle::current(),
@@ -260,6 +265,7 @@ fn send_history(
 
     let mut batch: Vec<_> = kept.into_iter().map(message).collect();
     batch.retain(|event| watcher.wants(kernel, event));
+    batch.extend(gap);
     watcher
         .sender
         .try_send(batch)

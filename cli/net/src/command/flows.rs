@@ -80,7 +80,9 @@ pub(crate) async fn run(cx: &Context, args: &FlowsArgs) -> Result<ExitCode> {
             .await?;
         let mut events = join_history(nodes.into_iter().flat_map(|(_, events)| events).collect());
         let is_wanted = |verdict: &str| args.verdict.iter().any(|it| it == verdict);
-        events.retain(|event| args.verdict.is_empty() || is_wanted(event.verdict()));
+        events.retain(|event| {
+            args.verdict.is_empty() || event.lost.is_some() || is_wanted(event.verdict())
+        });
         return out
             .lines(&out.sorted(events)?, |event| line(event, cx.is_cluster()))
             .map(|_| ExitCode::SUCCESS);

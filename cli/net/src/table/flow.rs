@@ -12,7 +12,7 @@ pub(crate) fn line(event: &v1::FlowEvent, with_node: bool) -> String {
     };
 
     if let Some(lost) = event.lost {
-        // The users of a namespace get no number.
+        // The history has no number, and the users of a namespace get none.
         return if lost == 0 {
             format!("{node}may have lost events")
         } else {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skep_bpf::{Error, FlowEvent, FlowVerdict, FlowWatch, Inspector, now_ns};
+use skep_bpf::{Error, FlowEvent, FlowVerdict, FlowWatch, Inspector, Metric, now_ns};
 
 /// The samples that a node keeps of each entry of its flow history. Beyond, old ones are thinned
 /// out, and `skep net flows --since` shows a range instead of a count.
@@ -36,6 +36,8 @@ struct Samples {
     by_flow: HashMap<Key, Vec<Sample>>,
     /// The time of the last reading.
     read_at: Option<u32>,
+    /// The counter of flows that the history had no room for, and when it was last seen to rise.
+    not_kept: Option<(u64, Option<u32>)>,
 }
 
 /// The fields of `RecentKey`: both addresses, the namespace, reason, port, protocol and verdict.
@@ -60,7 +62,16 @@ impl FlowCounts {
         let mut samples = self.0.lock();
         let now = ticks(now_ns());
         samples.add(&kernel.recent_flows(Duration::MAX, &all)?, now);
+        samples.note_not_kept(not_kept(kernel)?, now);
         Ok(())
+    }
+
+    /// Whether a flow within `since` may be missing from the history.
+    pub(super) fn has_gaps(&self, kernel: &Inspector, since: Duration) -> Result<bool, Error> {
+        let mut samples = self.0.lock();
+        let now = Duration::from_nanos(now_ns());
+        let rose_at = samples.note_not_kept(not_kept(kernel)?, ticks(now.as_nanos() as u64));
+        Ok(rose_at >= Some(ticks(now.saturating_sub(since).as_nanos() as u64)))
     }
 
     /// As [`Inspector::recent_flows`], but counts only the flows within `since`. Forwarded
@@ -110,6 +121,14 @@ impl Samples {
         self.read_at = Some(now);
     }
 
+    /// Returns when the counter was last seen to rise. What an earlier daemon left counts as new.
+    fn note_not_kept(&mut self, total: u64, now: u32) -> Option<u32> {
+        let (former, rose_at) = self.not_kept.unwrap_or_default();
+        let rose_at = if total > former { Some(now) } else { rose_at };
+        self.not_kept = Some((total, rose_at));
+        rose_at
+    }
+
     /// The part of an entry's total since `begin`, which includes its last flow.
     fn count(&self, event: &FlowEvent, total: u32, begin: u32) -> Count {
         let absence = self.absence();
@@ -144,6 +163,12 @@ impl Samples {
             until,
         })
     }
+}
+
+fn not_kept(kernel: &Inspector) -> Result<u64, Error> {
+    let mut counters = kernel.counters()?.into_iter();
+    let row = counters.find(|row| row.metric == Metric::FlowNotKept);
+    Ok(row.map_or(0, |row| row.packets))
 }
 
 /// Whether samples can be those of an entry. A lower total is of an entry that was evicted, and
@@ -263,5 +288,13 @@ mod tests {
 
         samples.add(&[], 140);
         assert!(samples.by_flow.is_empty());
+    }
+
+    #[test]
+    fn a_gap_has_the_time_at_which_the_counter_rose() {
+        let mut samples = Samples::default();
+        let readings = [(0, 10), (3, 20), (3, 30), (4, 40)];
+        let rises = readings.map(|(total, now)| samples.note_not_kept(total, now));
+        assert_eq!(rises, [None, Some(20), Some(20), Some(40)]);
     }
 }

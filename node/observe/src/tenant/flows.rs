@@ -108,7 +108,8 @@ pub(super) async fn drops(
     };
 
     let mut counts = BTreeMap::<String, u64>::new();
-    for event in history(service, scope, wanted).await? {
+    let events = history(service, scope, wanted).await?;
+    for event in events.into_iter().filter(|event| event.lost.is_none()) {
         let name = event.reason.or(event.verdict).unwrap_or_default();
         *counts.entry(name).or_default() += u64::from(event.count.unwrap_or(1));
     }
