@@ -12,10 +12,12 @@ fn main() -> std::io::Result<()> {
         let path = format!(".skep.inspect.v1.{message}");
         build = build.field_attribute(path, "#[serde(skip_serializing_if = \"Option::is_none\")]");
     }
-    build = build.field_attribute(
-        "Counter.unavailable",
-        "#[serde(skip_serializing_if = \"String::is_empty\")]",
-    );
+    for field in ["Counter.unavailable", "Backend.cluster"] {
+        build = build.field_attribute(
+            field,
+            "#[serde(skip_serializing_if = \"String::is_empty\")]",
+        );
+    }
     build = build.field_attribute(
         "Status.observer",
         "#[serde(skip_serializing_if = \"Option::is_none\")]",

@@ -1,5 +1,5 @@
-//! The custom resources for the addresses of Services of type LoadBalancer, and for egress
-//! addresses.
+//! The custom resources for the addresses of Services of type LoadBalancer, for egress
+//! addresses, and for the links to other clusters.
 
 use anyhow::{Context as _, Result};
 use kube::api::PostParams;
@@ -21,7 +21,10 @@ const FOR_NODES: [&str; 3] = [
 /// # Errors
 /// The API rejects a CRD, or is unreachable.
 pub(crate) async fn publish(client: &Client) -> Result<()> {
-    let mut definitions = vec![skep_controllers::load_balancer_ip_pools()?];
+    let mut definitions = vec![
+        skep_controllers::load_balancer_ip_pools()?,
+        skep_multicluster::link_definition(),
+    ];
     for text in FOR_NODES {
         let mut definition: Value = serde_json::from_str(text)?;
         let spec = &mut definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]

@@ -25,7 +25,7 @@ rules:
   - {apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch]}
   {{- end }}
   {{- if eq .Values.mode "network" }}
-  - {apiGroups: [skep.io], resources: [nodenetworkpolicies, l2announcements, bgppeers, egressaddresses], verbs: [list, watch]}
+  - {apiGroups: [skep.io], resources: [nodenetworkpolicies, l2announcements, bgppeers, egressaddresses, clusterlinks], verbs: [list, watch]}
   # To publish and withdraw the node's WireGuard keys and SNAT addresses.
   - {apiGroups: [""], resources: [nodes], verbs: [patch]}
   {{- end }}

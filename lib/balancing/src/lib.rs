@@ -7,6 +7,7 @@
 
 pub mod sleep;
 
+mod clusters;
 mod port_range;
 mod tiers;
 
@@ -16,6 +17,7 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use serde::Serialize;
 
+pub use self::clusters::{CLUSTERS, Clusters, LOCAL_CLUSTER, derived_name, is_derived_name};
 pub use self::port_range::{
     PORT_RANGES, PortRange, RangedPort, parse_port_ranges, port_conflict, port_ranges,
 };
@@ -49,9 +51,10 @@ pub const RUNS_CLIENTS: &str = "network.skep.io/runs-clients";
 /// The prefix of all these annotations.
 pub const PREFIX: &str = "service.skep.io/";
 /// All annotations that have an effect on a Service.
-pub const SERVICE_ANNOTATIONS: [&str; 20] = [
+pub const SERVICE_ANNOTATIONS: [&str; 21] = [
     AFFINITY_SCOPE,
     BACKUP,
+    CLUSTERS,
     sleep::EMPTY_CONNECTIONS,
     FORWARDING_MODE,
     sleep::IDLE_CONNECTIONS,
@@ -73,17 +76,19 @@ pub const SERVICE_ANNOTATIONS: [&str; 20] = [
 ];
 
 /// The annotations that a summary of a Service shows, each after its label.
-pub const SUMMARY_ANNOTATIONS: [(&str, &str); 5] = [
+pub const SUMMARY_ANNOTATIONS: [(&str, &str); 6] = [
     ("Port ranges", PORT_RANGES),
     ("Prefers", PREFER),
     ("Backup", BACKUP),
+    ("Clusters", CLUSTERS),
     ("Scales to zero", sleep::TARGET),
     ("Idle seconds", sleep::IDLE),
 ];
 
 /// The weight of a backend that has no annotation.
 pub const WEIGHT_DEFAULT: u16 = 100;
-const WEIGHT_MAX: u16 = 1_000;
+/// The largest weight in an annotation.
+pub const WEIGHT_MAX: u16 = 1_000;
 const SLOW_START_MAX_S: u32 = 3_600;
 const DNS_PORT: i32 = 53;
 
@@ -174,6 +179,8 @@ pub struct Options {
     pub prefer: Option<Prefer>,
     /// Whether the Service names a backup.
     pub has_backup: bool,
+    /// Whether the Service uses the backends of linked clusters.
+    pub has_clusters: bool,
     /// The duration over which a new backend's weight rises, in seconds; 0 is none.
     pub slow_start_s: u32,
     /// Scale from zero. [`Options::parse`] leaves it out, because it depends on the status too.
@@ -280,7 +287,7 @@ impl Options {
 
     /// Whether the backends are ordered in tiers.
     pub const fn has_tiers(&self) -> bool {
-        self.prefer.is_some() || self.has_backup
+        self.prefer.is_some() || self.has_backup || self.has_clusters
     }
 
     /// Parses a Service's annotations. Invalid ones keep their defaults.
@@ -312,6 +319,9 @@ impl Options {
         let has_backup = parse_backup(annotations)
             .map_err(|error| invalid.push(error))
             .is_ok_and(|it| it.is_some());
+        let has_clusters = Clusters::parse(annotations)
+            .map_err(|error| invalid.push(error))
+            .is_ok_and(|it| it.is_some());
         let slow_start = annotations
             .get(SLOW_START)
             .map_or(Ok(0), |value| parse_slow_start(value, algorithm));
@@ -324,6 +334,7 @@ impl Options {
                 keeps_outliers,
                 prefer,
                 has_backup,
+                has_clusters,
                 slow_start_s,
                 ..Self::default()
             },

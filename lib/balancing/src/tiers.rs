@@ -12,7 +12,7 @@ pub const PREFER: &str = "service.skep.io/prefer";
 /// Annotation of a Service: the name of another Service in its namespace.
 pub const BACKUP: &str = "service.skep.io/backup";
 
-const NAME_LEN_MAX: usize = 63;
+pub(crate) const NAME_LEN_MAX: usize = 63;
 
 /// The first tier of a Service that prefers near backends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -32,12 +32,7 @@ pub fn parse_backup(annotations: &BTreeMap<String, String>) -> Result<Option<&st
     let Some(name) = annotations.get(BACKUP) else {
         return Ok(None);
     };
-    let is_label = (1..=NAME_LEN_MAX).contains(&name.len())
-        && name
-            .bytes()
-            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
-        && name.trim_matches('-') == name;
-    match is_label {
+    match is_label(name) {
         true if annotations.contains_key(IDLE) => Err(Invalid::new(
             BACKUP,
             name,
@@ -50,6 +45,15 @@ pub fn parse_backup(annotations: &BTreeMap<String, String>) -> Result<Option<&st
             "must be the name of a Service in the same namespace",
         )),
     }
+}
+
+/// Whether a text is a DNS label (RFC 1123).
+pub(crate) fn is_label(name: &str) -> bool {
+    (1..=NAME_LEN_MAX).contains(&name.len())
+        && name
+            .bytes()
+            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+        && name.trim_matches('-') == name
 }
 
 /// The annotations that contradict the Service's name or its `spec.trafficDistribution`.

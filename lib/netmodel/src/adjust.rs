@@ -8,10 +8,18 @@ use std::time::Duration;
 
 use crate::Tiers;
 use crate::edit::{Edit, differences};
+use crate::slice::ClusterId;
 use crate::spec::{Backend, BackendState, Ejection, ServiceSpec};
 
 /// A new backend's weight rises in this many equal steps.
 const SLOW_START_STEPS: u32 = 10;
+
+/// A linked cluster that answers again gets its share back in this many equal steps.
+pub const RECOVERY_STEPS: u32 = 10;
+
+/// The linked clusters that do not get their whole share, each with the steps that it has
+/// recovered. With 0, it is unreachable.
+pub type Outages = BTreeMap<ClusterId, u32>;
 
 /// The adjustments of one service port. Times are durations since any fixed instant.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,6 +28,7 @@ pub struct Adjustments {
     failed: Vec<(SocketAddr, Ejection)>,
     /// When each backend in slow start became active.
     starting: BTreeMap<SocketAddr, Duration>,
+    outages: Outages,
     /// When the next weight rises.
     due: Option<Duration>,
     /// As of the last spec for the kernel.
@@ -33,12 +42,13 @@ pub(crate) struct Overlay {
     pub(crate) failed: Vec<(SocketAddr, Ejection)>,
     /// The step of each backend in slow start, from 1.
     steps: BTreeMap<SocketAddr, u32>,
+    pub(crate) outages: Outages,
 }
 
 impl Adjustments {
     /// Whether [`Adjustments::apply`] changes nothing.
     pub fn is_empty(&self) -> bool {
-        self.failed.is_empty() && self.starting.is_empty()
+        self.failed.is_empty() && self.starting.is_empty() && self.outages.is_empty()
     }
 
     /// Whether a weight has risen since the last [`Adjustments::apply`].
@@ -91,6 +101,12 @@ impl Adjustments {
             .retain(|backend, _| gone.binary_search(backend).is_err());
         self.starting
             .extend(new.into_iter().map(|backend| (backend, now)));
+    }
+
+    /// Takes the outages of the clusters in which a spec has backends.
+    pub fn set_outages(&mut self, spec: &ServiceSpec, all: &Outages) {
+        let own = all.iter().filter(|(it, _)| spec.has_cluster(**it));
+        self.outages = own.map(|(cluster, steps)| (*cluster, *steps)).collect();
     }
 
     /// Ends all ejections and slow starts.
@@ -202,6 +218,7 @@ impl Adjustments {
             Overlay {
                 failed: self.failed.clone(),
                 steps,
+                outages: self.outages.clone(),
             },
         )
     }

@@ -1,9 +1,10 @@
-//! Which Services are the backups of which.
+//! Which Services are the backups of which. A Service that uses linked clusters has the derived
+//! Service of its own name in that role.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::Service;
-use skep_balancing::parse_backup;
+use skep_balancing::{Clusters, derived_name, is_derived_name, parse_backup};
 
 use crate::ObjectName;
 
@@ -23,8 +24,11 @@ impl Backups {
     /// Records a Service, or with `None` its removal. Returns the Services whose backups may have
     /// changed.
     pub fn set(&mut self, name: &ObjectName, service: Option<&Service>) -> Vec<ObjectName> {
-        let backup = service
-            .and_then(|service| parse_backup(service.metadata.annotations.as_ref()?).ok()?);
+        let annotations = service.and_then(|service| service.metadata.annotations.as_ref());
+        let backup = annotations.and_then(|all| match Clusters::parse(all) {
+            Ok(Some(_)) => (!is_derived_name(&name.name)).then(|| derived_name(&name.name)),
+            _ => parse_backup(all).ok()?.map(str::to_owned),
+        });
         let backup = backup
             .filter(|backup| *backup != name.name)
             .map(|it| ObjectName::new(&name.namespace, it));

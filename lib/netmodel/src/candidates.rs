@@ -9,21 +9,18 @@ use skep_balancing::WEIGHT_DEFAULT;
 
 use crate::NodeId;
 use crate::service::Port;
-use crate::slice::{self, ClusterId, Origin, Slice};
+use crate::slice::{self, ClusterId, Slice};
 use crate::spec::{Backend, BackendState};
 use crate::traffic::{Locality, NodeIdentity};
 
-/// An [`Origin`] without the namespace, which is the Service's.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct SliceKey {
-    cluster: ClusterId,
-    name: Box<str>,
-}
+/// The name of a slice, without the namespace, which is the Service's.
+pub(crate) type SliceKey = Box<str>;
 
 /// The possible backends of a slice, as this node sees them: each endpoint at each port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Candidates {
     pub(crate) key: SliceKey,
+    pub(crate) cluster: ClusterId,
     /// Sorted.
     ports: Box<[slice::Port]>,
     endpoints: Box<[Endpoint]>,
@@ -46,20 +43,14 @@ struct Endpoint {
     locality: Locality,
 }
 
-impl SliceKey {
-    pub(crate) fn of(origin: &Origin) -> Self {
-        Self {
-            cluster: origin.cluster,
-            name: origin.slice.name.as_str().into(),
-        }
-    }
-}
-
 impl Candidates {
     /// Selects the endpoints that kube-proxy would: those that are ready, or terminating and
     /// serving, each at its first address.
     pub(crate) fn new(key: SliceKey, slice: &Slice, node: &NodeIdentity) -> Self {
         let own_id = NodeId::of(&node.name);
+        let cluster = slice
+            .linked_cluster()
+            .map_or(ClusterId::LOCAL, ClusterId::of);
         let mut endpoints = Vec::with_capacity(slice.endpoints().len());
         let mut unready = Vec::new();
         let mut local = BTreeSet::new();
@@ -75,7 +66,7 @@ impl Candidates {
                 continue;
             };
             // Names of nodes repeat between clusters, so those of another cluster mean nothing.
-            let locality = if slice.cluster == ClusterId::LOCAL {
+            let locality = if cluster == ClusterId::LOCAL {
                 Locality::of(endpoint, &node.name, own_id)
             } else {
                 Locality::default()
@@ -102,6 +93,7 @@ impl Candidates {
 
         let mut candidates = Self {
             key,
+            cluster,
             ports,
             v6_len: endpoints.iter().filter(|it| it.address.is_ipv6()).count(),
             endpoints: endpoints.into(),
@@ -173,7 +165,7 @@ impl Candidates {
             port,
             weight: weight.copied().unwrap_or(WEIGHT_DEFAULT),
             tier: None,
-            cluster: self.key.cluster,
+            cluster: self.cluster,
         }
     }
 

@@ -197,7 +197,7 @@ pub fn runs_clients(node: &Node) -> bool {
     label(CONTROL_PLANE).is_none() && !taints.any(repels_pods)
 }
 
-fn hash(name: &str) -> [u8; 8] {
+pub(crate) fn hash(name: &str) -> [u8; 8] {
     Sha256::digest(name)
         .first_chunk()
         .copied()

@@ -59,7 +59,7 @@ mod translation;
 mod wake;
 mod workload;
 
-pub use adjust::Adjustments;
+pub use adjust::{Adjustments, Outages, RECOVERY_STEPS};
 pub use backups::Backups;
 pub use bypass::{Bypass, InvalidBypass};
 pub use census::{Census, NodeId, runs_clients};
@@ -75,7 +75,7 @@ pub use maglev::{maglev_size, maglev_table, round_robin_size};
 pub use mode::UnknownMode;
 pub use model::{Change, Model, Outcome, ServicePods};
 pub use name::{ObjectName, PortName};
-pub use node::{NodeSpec, Nodes, SNAT_ADDRESSES};
+pub use node::{NodeSpec, Nodes, SNAT_ADDRESSES, cluster_of_node};
 pub use observed::{Connection, Observed, Owner, dns_server_pod};
 pub use policy::failsafe::Failsafe;
 pub use policy::{
@@ -93,7 +93,7 @@ pub use routing::{
 };
 pub use skep_balancing::RUNS_CLIENTS;
 pub use skep_balancing::{
-    Algorithm, Options, PortRange, WEIGHT_DEFAULT, WEIGHTS, port_ranges, sleep,
+    Algorithm, Options, PortRange, WEIGHT_DEFAULT, WEIGHTS, derived_name, port_ranges, sleep,
 };
 pub use spec::{
     Backend, BackendState, Ejection, Frontend, FrontendAddress, HealthCheck, Protocol, Scope,

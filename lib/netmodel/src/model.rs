@@ -5,6 +5,7 @@
 
 mod defer;
 mod edit;
+mod linked;
 mod outcome;
 mod size;
 mod slices;
@@ -27,7 +28,6 @@ use crate::candidates::Candidates;
 use crate::claims::Claims;
 use crate::host_port::{self, HostPorts};
 use crate::service::{Decoded, decode_service, is_own};
-use crate::slice::Origin;
 use crate::spec::{FrontendAddress, HealthCheck, ServiceSpec};
 use crate::traffic::NodeIdentity;
 use crate::{ObjectName, Problem, Quota};
@@ -40,7 +40,7 @@ pub struct Model {
     /// By Service; sorted by key.
     slices: HashMap<ObjectName, Vec<Candidates>>,
     /// The Service of each slice. The label may change.
-    slice_service: HashMap<Origin, ObjectName>,
+    slice_service: HashMap<ObjectName, ObjectName>,
     /// By owner; sorted by name, and never empty.
     specs: HashMap<ObjectName, Vec<Arc<ServiceSpec>>>,
     summaries: BTreeMap<ObjectName, Summary>,

@@ -1,6 +1,6 @@
 //! Addresses and pod CIDRs of nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -20,7 +20,7 @@ const INTERNAL: &str = "InternalIP";
 /// Addresses, pod CIDRs and keys of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct NodeSpec {
-    /// Its name.
+    /// Its name, or `CLUSTER/NAME` if it is in a linked cluster.
     pub name: String,
     /// Addresses for other nodes, the preferred one first.
     pub addresses: Vec<IpAddr>,
@@ -40,6 +40,12 @@ pub struct NodeSpec {
 #[derive(Debug, Default)]
 pub struct Nodes {
     specs: BTreeMap<String, NodeSpec>,
+    linked: Vec<NodeSpec>,
+}
+
+/// The cluster in a [`NodeSpec::name`], unless it is this one.
+pub fn cluster_of_node(name: &str) -> Option<&str> {
+    Some(name.split_once('/')?.0)
 }
 
 impl Nodes {
@@ -48,9 +54,19 @@ impl Nodes {
         Self::default()
     }
 
-    /// All nodes, sorted by name.
+    /// This cluster's nodes by name, and then the linked ones that have none of their addresses.
     pub fn specs(&self) -> impl Iterator<Item = &NodeSpec> {
-        self.specs.values()
+        let own = self.specs.values().filter(|_| !self.linked.is_empty());
+        let taken = BTreeSet::from_iter(own.flat_map(|node| &node.addresses));
+        let is_apart = move |node: &&NodeSpec| !node.addresses.iter().any(|it| taken.contains(it));
+        self.specs
+            .values()
+            .chain(self.linked.iter().filter(is_apart))
+    }
+
+    /// Sets the nodes of the linked clusters that the tunnel reaches.
+    pub fn set_linked(&mut self, nodes: Vec<NodeSpec>) {
+        self.linked = nodes;
     }
 
     /// A node by its name.

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::Serialize;
 
-use crate::{NodeSpec, UnknownMode};
+use crate::{NodeSpec, UnknownMode, cluster_of_node};
 
 /// How packets get to other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -107,9 +107,11 @@ pub fn plan_mixed_routing<'a>(
     is_tunneled: impl Fn(IpAddr) -> bool,
     listed: &[IpNet],
 ) -> RoutingSpec {
-    // The node itself comes first, so that no other node can claim its prefixes.
+    // The node itself comes first, so that no other node can claim its prefixes. Likewise its
+    // cluster.
+    let is_linked = |node: &NodeSpec| cluster_of_node(&node.name).is_some();
     let mut nodes: Vec<&NodeSpec> = nodes.into_iter().collect();
-    nodes.sort_by_key(|node| (node.name != own, node.name.as_str()));
+    nodes.sort_by_key(|node| (node.name != own, is_linked(node), node.name.as_str()));
     // Tunnel endpoints are in the family of this node's first address, where possible.
     let family = nodes
         .first()
@@ -128,7 +130,7 @@ pub fn plan_mixed_routing<'a>(
             continue;
         };
 
-        let tunnel = !is_own && is_tunneled(endpoint);
+        let tunnel = !is_own && (is_linked(node) || is_tunneled(endpoint));
         for &address in &node.addresses {
             draft.claim(
                 RemoteKind::Node,

@@ -7,6 +7,7 @@
 //! There are two sources. [`Slice::decode`] reads the API's object, and so does `Deserialize`, so
 //! `Api::<Slice>` works. The network stream fills a [`Slice::new`] from its own encoding.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
@@ -24,8 +25,16 @@ pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// The annotation with the time of the change that caused a version of a slice.
 pub const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
+/// The label that names the controller of a slice.
+pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+/// The name of the controller for imports, in the labels of the objects that it writes.
+pub const IMPORTER: &str = "multicluster-controller.skep.io";
+/// The label that names the cluster from which a slice is imported (KEP-1645).
+pub const SOURCE_CLUSTER: &str = "multicluster.kubernetes.io/source-cluster";
+/// The label of an imported slice whose [`SOURCE_CLUSTER`] is not this cluster.
+pub const REMOTE: &str = "network.skep.io/remote";
+
 const KIND: &str = "EndpointSlice";
-const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const CONTROLLER: &str = "endpointslice-controller.k8s.io";
 
 /// A decoded EndpointSlice.
@@ -33,8 +42,10 @@ const CONTROLLER: &str = "endpointslice-controller.k8s.io";
 pub struct Slice {
     /// Only the namespace, name, UID and resource version.
     pub metadata: ObjectMeta,
-    /// The cluster that has the slice and its endpoints.
-    pub cluster: ClusterId,
+    /// The cluster from which it is imported, which may be this one.
+    pub source_cluster: Option<Box<str>>,
+    /// Whether its endpoints are in a linked cluster.
+    pub is_remote: bool,
     /// The name of its Service, in the same namespace.
     pub service: Option<String>,
     /// Whether its labels exclude service proxies. DNS and the ingress proxy still use it.
@@ -52,18 +63,9 @@ pub struct Slice {
     invalid_weights: Option<Box<Invalid>>,
 }
 
-/// A cluster that backends can be in.
+/// A cluster that backends can be in: 0 for this one, and otherwise the hash of its name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ClusterId(pub u8);
-
-/// Where backends come from. Slices of different clusters may have the same name.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Origin {
-    /// The cluster.
-    pub cluster: ClusterId,
-    /// The slice's namespace and name.
-    pub slice: ObjectName,
-}
+pub struct ClusterId(u32);
 
 /// The `addressType` of a slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,7 +137,7 @@ pub struct Conditions {
 }
 
 impl Slice {
-    /// A slice of the local cluster without ports and endpoints.
+    /// A slice without ports and endpoints.
     pub fn new(address_type: &str) -> Self {
         let address_type = match address_type {
             "IPv4" => Some(AddressType::Ipv4),
@@ -149,12 +151,13 @@ impl Slice {
         }
     }
 
-    /// Decodes a slice of the local cluster. Invalid fields become [`Slice::problems`].
+    /// Decodes a slice. Invalid fields become [`Slice::problems`].
     pub fn decode(object: &api::EndpointSlice) -> Self {
         let meta = &object.metadata;
         let labels = meta.labels.as_ref();
         let label = |key| labels?.get(key);
         let annotation = |key| meta.annotations.as_ref()?.get(key);
+        let source = labels.and_then(import_source);
 
         let mut slice = Self {
             metadata: ObjectMeta {
@@ -165,6 +168,8 @@ impl Slice {
                 ..ObjectMeta::default()
             },
             service: label(SERVICE_NAME).filter(|name| !name.is_empty()).cloned(),
+            source_cluster: source.map(|(cluster, _)| cluster.as_str().into()),
+            is_remote: source.is_some_and(|(_, is_remote)| is_remote),
             skips_proxy: labels.is_some_and(is_for_another_proxy),
             is_managed: label(MANAGED_BY).is_some_and(|manager| manager == CONTROLLER),
             triggered_at: annotation(TRIGGER_TIME).and_then(|text| text.parse().ok()),
@@ -229,12 +234,14 @@ impl Slice {
         self.invalid_weights = weights.err().map(Box::new);
     }
 
-    /// Its cluster and name, which identify it.
-    pub fn origin(&self) -> Origin {
-        Origin {
-            cluster: self.cluster,
-            slice: ObjectName::of(&self.metadata),
-        }
+    /// Its namespace and name.
+    pub fn name(&self) -> ObjectName {
+        ObjectName::of(&self.metadata)
+    }
+
+    /// The name of the linked cluster that has its endpoints.
+    pub fn linked_cluster(&self) -> Option<&str> {
+        self.source_cluster.as_deref().filter(|_| self.is_remote)
     }
 
     /// The namespace and name of its Service.
@@ -291,7 +298,7 @@ impl Slice {
             return Vec::new();
         }
 
-        let name = || ObjectName::of(&self.metadata);
+        let name = || self.name();
         let mut problems = Vec::new();
         for (index, endpoint) in self.endpoints.iter().enumerate() {
             if let Address::Name(text) = &endpoint.address
@@ -312,18 +319,21 @@ impl Slice {
     }
 }
 
+/// The cluster from which a slice with these labels is imported, and whether that is another one.
+/// A Service's labels are copied to its slices, so a tenant can set all but [`MANAGED_BY`].
+pub fn import_source(labels: &BTreeMap<String, String>) -> Option<(&String, bool)> {
+    labels.get(MANAGED_BY).filter(|it| *it == IMPORTER)?;
+    Some((labels.get(SOURCE_CLUSTER)?, labels.contains_key(REMOTE)))
+}
+
 impl ClusterId {
     /// The cluster that this node or server belongs to.
     pub const LOCAL: Self = Self(0);
-}
 
-impl Origin {
-    /// A slice of the local cluster.
-    pub fn local(namespace: &str, name: &str) -> Self {
-        Self {
-            cluster: ClusterId::LOCAL,
-            slice: ObjectName::new(namespace, name),
-        }
+    /// The linked cluster with a name.
+    pub fn of(name: &str) -> Self {
+        let [a, b, c, d, ..] = crate::census::hash(name);
+        Self(u32::from_be_bytes([a, b, c, d]).max(1))
     }
 }
 

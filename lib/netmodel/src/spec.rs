@@ -32,7 +32,7 @@ pub struct ServiceSpec {
     /// Whether all backends are on other nodes and the traffic policy is `Local`. Packets are then
     /// dropped instead of rejected, so that a load balancer tries another node.
     pub remote_only: bool,
-    /// The input of `backends`, if the Service prefers near backends or names a backup.
+    /// The input of `backends`, if the Service has [`Options::has_tiers`].
     #[serde(skip)]
     pub tiers: Option<Arc<Tiers>>,
     /// Client prefixes that may use the load balancer's addresses, sorted; empty if there is no
@@ -105,6 +105,13 @@ impl ServiceSpec {
             .0
     }
 
+    /// Whether it balances over a cluster that has a ready backend.
+    pub fn has_cluster(&self, cluster: ClusterId) -> bool {
+        self.tiers
+            .as_ref()
+            .is_some_and(|it| it.has_cluster(cluster))
+    }
+
     /// The backend with this address and port, unless it is ejected.
     pub fn backend(&self, end: SocketAddr) -> Option<&Backend> {
         [
@@ -140,7 +147,8 @@ impl ServiceSpec {
         let listed = listed
             .filter(|backend| backend.state != BackendState::Terminating)
             .count();
-        let size = match table_size(algorithm, listed) {
+        // A backup and a recovering cluster are active together.
+        let size = match table_size(algorithm, listed.max(count)) {
             // There is no choice to make.
             _ if count < 2 => 0,
             size if algorithm.is_hashed() => size,
@@ -264,7 +272,7 @@ pub enum Ejection {
     Refused,
     /// The backend does not answer, but other backends do.
     Unanswered,
-    /// Its node does not answer, but other nodes do.
+    /// Its node does not answer, but other nodes do. Or its linked cluster does not answer.
     Unreachable,
 }
 

@@ -1,16 +1,21 @@
 //! Turns a Service's tiers into the states and weights of its backends on one node (ADR 355).
 //! Shares are computed for classes of backends, so most changes leave the others alone (ADR 359).
 
+mod linking;
+
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use serde::Serialize;
 use skep_balancing::{Prefer, WEIGHT_DEFAULT};
 
+pub(crate) use self::linking::Linking;
 use crate::adjust::Overlay;
 use crate::census::{Area, Areas, NodeId};
 use crate::edit::splice;
+use crate::slice::ClusterId;
 use crate::spec::{Backend, BackendState, Ejection};
 
 /// Demand below this is a rounding error. The unit is the demand of one node.
@@ -27,8 +32,10 @@ pub enum BackendTier {
     Zone,
     /// Any other backend of the Service.
     Cluster,
-    /// A backend of the backup Service.
+    /// A backend of the backup Service, or of a cluster that has no share.
     Backup,
+    /// In a linked cluster that has a share. It serves beside [`BackendTier::Cluster`].
+    Linked,
 }
 
 /// The input from which the backends of a service port with tiers are computed.
@@ -45,6 +52,7 @@ pub struct Tiers {
     /// The nodes of the cluster that have demand.
     nodes: u32,
     prefer: Option<Prefer>,
+    linking: Option<Arc<Linking>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +77,7 @@ pub(crate) enum Rank {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Class {
     rank: Rank,
+    cluster: ClusterId,
     zone: Option<Area>,
     /// If nodes are preferred: whether it is on this one, and the capacity of its rank on its node.
     node: Option<(bool, u64)>,
@@ -82,6 +91,8 @@ struct View<'a> {
     /// The rank that gets connections.
     serving: Option<Rank>,
     ejected: BTreeMap<SocketAddr, Ejection>,
+    /// The clusters whose backends are all ejected.
+    down: BTreeSet<ClusterId>,
     /// For the classes of that rank. With 0, a class stands by.
     weights: BTreeMap<Class, u16>,
 }
@@ -98,7 +109,13 @@ struct Load {
 
 impl BackendTier {
     /// All tiers, in order.
-    pub const ALL: [Self; 4] = [Self::Node, Self::Zone, Self::Cluster, Self::Backup];
+    pub const ALL: [Self; 5] = [
+        Self::Node,
+        Self::Zone,
+        Self::Cluster,
+        Self::Backup,
+        Self::Linked,
+    ];
 
     /// Its name in metrics and `skep net`.
     pub const fn name(self) -> &'static str {
@@ -107,6 +124,7 @@ impl BackendTier {
             Self::Zone => "zone",
             Self::Cluster => "cluster",
             Self::Backup => "backup",
+            Self::Linked => "linked",
         }
     }
 
@@ -151,6 +169,7 @@ impl Tiers {
             own,
             nodes,
             prefer,
+            linking: None,
         };
 
         tiers.by_node = tiers.node_keys(&tiers.members);
@@ -160,6 +179,18 @@ impl Tiers {
             tiers.classify(&tiers.members, |it| Some(it.weight)),
         ]);
         tiers
+    }
+
+    pub(crate) fn linked(members: Vec<Member>, linking: Linking) -> Self {
+        Self {
+            linking: Some(Arc::new(linking)),
+            ..Self::new(members, Areas::default(), 0, None)
+        }
+    }
+
+    /// Whether a cluster has a ready backend.
+    pub fn has_cluster(&self, cluster: ClusterId) -> bool {
+        self.classes.keys().any(|class| class.cluster == cluster)
     }
 
     /// These tiers without some members and with others.
@@ -172,6 +203,7 @@ impl Tiers {
             members: splice(&self.members, changed),
             by_node,
             classes: BTreeMap::new(),
+            linking: self.linking.clone(),
             ..*self
         };
 
@@ -196,7 +228,7 @@ impl Tiers {
     }
 
     /// The parts of two lists outside of which they are equal, if members and overlays differ only
-    /// at `ends`. These are the whole lists if the weight of a class has changed.
+    /// at `ends`. These are the whole lists if the weight of a class may have changed.
     pub(crate) fn compare(
         versions: [(&Self, &Overlay); 2],
         ends: BTreeSet<SocketAddr>,
@@ -204,7 +236,10 @@ impl Tiers {
         let [former, next] = versions.map(|(tiers, overlay)| tiers.view(overlay));
         let stays =
             |(class, weight): (&Class, &u16)| next.weights.get(class).is_none_or(|it| it == weight);
-        if former.serving != next.serving || !former.weights.iter().all(stays) {
+        if former.serving != next.serving
+            || !former.weights.iter().all(stays)
+            || next.tiers.linking.is_some()
+        {
             return [former, next]
                 .map(|view| BTreeSet::from_iter(view.backends(&view.tiers.members)));
         }
@@ -280,6 +315,7 @@ impl Tiers {
                 .map(|total| (it.areas.node == self.own.node, *total));
             Some(Class {
                 rank: it.rank,
+                cluster: it.backend.cluster,
                 zone: it.areas.zone,
                 node,
                 capacity: capacity(it)?,
@@ -303,12 +339,14 @@ impl Tiers {
     }
 
     fn view<'a>(&'a self, overlay: &'a Overlay) -> View<'a> {
-        let (serving, ejected) = self.plan_ejections(&overlay.failed);
+        let down = self.plan_outages(overlay);
+        let (serving, ejected) = self.plan_ejections(&overlay.failed, &down);
         let mut view = View {
             tiers: self,
             overlay,
             serving,
             ejected,
+            down,
             weights: BTreeMap::new(),
         };
 
@@ -318,6 +356,11 @@ impl Tiers {
             self.classify(&adjusted, |it| Some(it.weight)),
             view.classify(&adjusted),
         ]);
+        if let (Some(linking), Some(serving)) = (&self.linking, serving) {
+            classes.retain(|class, _| !view.down.contains(&class.cluster));
+            view.weights = linking.weigh(&classes, serving, &overlay.outages);
+            return view;
+        }
         classes.retain(|class, _| Some(class.rank) == serving);
 
         // A failed backend that stays in use could otherwise get all connections.
@@ -331,15 +374,27 @@ impl Tiers {
         view
     }
 
+    /// The clusters that get no connections. If they have all backends, they keep serving.
+    fn plan_outages(&self, overlay: &Overlay) -> BTreeSet<ClusterId> {
+        let is_down = |cluster: &ClusterId| overlay.outages.get(cluster) == Some(&0);
+        let clusters = || self.classes.keys().map(|class| class.cluster);
+        if clusters().all(|it| is_down(&it)) {
+            return BTreeSet::new();
+        }
+        clusters().filter(is_down).collect()
+    }
+
     /// The rank that gets connections, and the backends to eject. At most half of that rank is
     /// ejected, unless a healthy backup stands behind it.
     fn plan_ejections(
         &self,
         failed: &[(SocketAddr, Ejection)],
+        down: &BTreeSet<ClusterId>,
     ) -> (Option<Rank>, BTreeMap<SocketAddr, Ejection>) {
         let mut ejected: BTreeMap<_, _> = failed.iter().copied().collect();
         let mut ready = BTreeMap::<Rank, usize>::new();
-        for (class, count) in &self.classes {
+        let classes = self.classes.iter();
+        for (class, count) in classes.filter(|(class, _)| !down.contains(&class.cluster)) {
             *ready.entry(class.rank).or_default() += *count;
         }
 
@@ -347,7 +402,7 @@ impl Tiers {
             failed
                 .iter()
                 .filter_map(|(end, _)| self.member(*end))
-                .filter(|it| it.is_active()),
+                .filter(|it| it.is_active() && !down.contains(&it.backend.cluster)),
         );
         let failed_in = |rank: Rank| failed.iter().filter(move |it| it.rank == rank);
         let is_healthy = |rank: &Rank| {
@@ -475,6 +530,10 @@ impl View<'_> {
                 class.and_then(|class| self.weights.get(&class)),
             ) {
                 _ if !member.is_active() => backend,
+                _ if self.down.contains(&backend.cluster) => Backend {
+                    state: BackendState::Ejected(Ejection::Unreachable),
+                    ..backend
+                },
                 (Some(reason), _) => Backend {
                     state: BackendState::Ejected(*reason),
                     ..backend
@@ -491,6 +550,7 @@ impl View<'_> {
             .iter()
             .zip(self.classify(members))
             .map(backend)
+            .filter(|it| self.tiers.linking.as_ref().is_none_or(|all| all.lists(it)))
             .collect()
     }
 }

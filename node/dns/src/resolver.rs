@@ -14,7 +14,7 @@ use crate::answer_cache::AnswerCache;
 use crate::message::Reply;
 use crate::policy::Policy;
 use crate::upstream::{Stub, Upstreams};
-use crate::zone::{Answer, Found, Zone};
+use crate::zone::{Answer, CLUSTERSET, Found, Zone};
 
 /// The maximum length of a CNAME chain.
 const ALIASES_MAX: usize = 8;
@@ -233,11 +233,20 @@ impl Resolver {
 
     /// The zone's answer. `None` if the name is not in the zone.
     fn local(&self, name: &Name, kind: RecordType) -> Option<Local> {
+        // Another implementation of multi-cluster Services has servers of its own.
+        if self
+            .stubs
+            .iter()
+            .any(|stub| CLUSTERSET.zone_of(&stub.domain) && stub.domain.zone_of(name))
+        {
+            return None;
+        }
+
         let zone = self.zone.read();
         let negative = |code| Reply {
             code,
             authoritative: true,
-            authorities: zone.soa().into_iter().collect(),
+            authorities: zone.soa(name).into_iter().collect(),
             ..Reply::default()
         };
 
@@ -314,7 +323,7 @@ impl Resolver {
             return None;
         }
 
-        if self.domain.zone_of(&bare) {
+        if self.domain.zone_of(&bare) || CLUSTERSET.zone_of(&bare) {
             // The name was already fully qualified, so other search domains do not apply.
             return Some(vec![bare]);
         }

@@ -1,6 +1,7 @@
 //! The cluster's names, from its Services and EndpointSlices.
 
 mod change;
+mod clusterset;
 mod lookup;
 mod object;
 
@@ -13,6 +14,7 @@ use skep_netmodel::ObjectName;
 
 pub use self::change::Change;
 use self::change::Kind;
+pub(crate) use self::clusterset::CLUSTERSET;
 pub(crate) use self::lookup::{Answer, Found};
 use self::object::{Records, Slice};
 
@@ -29,6 +31,8 @@ pub(crate) struct Zone {
     owners: HashMap<IpAddr, Vec<Arc<ObjectName>>>,
     /// The Service of each slice. The label may change.
     slice_service: HashMap<ObjectName, Arc<ObjectName>>,
+    /// The linked clusters that do not answer.
+    unreachable: BTreeSet<Box<str>>,
     /// Whether all Services and EndpointSlices are known.
     complete: bool,
     /// The number of changes.
@@ -52,6 +56,7 @@ impl Zone {
             cluster_ips: HashMap::new(),
             owners: HashMap::new(),
             slice_service: HashMap::new(),
+            unreachable: BTreeSet::new(),
             complete: false,
             serial: 1,
         }
@@ -82,6 +87,7 @@ impl Zone {
             Kind::RetainServices(listed) => self.retain_services(&listed),
             Kind::RetainSlices(listed) => self.retain_slices(&listed),
             Kind::Complete => self.complete = true,
+            Kind::Unreachable(clusters) => self.unreachable = clusters,
         }
     }
 

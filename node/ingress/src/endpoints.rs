@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Service;
 use kube::runtime::watcher::Event;
 use skep_fair::Turn;
 use skep_netmodel::sleep::Sleep;
-use skep_netmodel::slice::{Endpoint, Origin, Slice};
+use skep_netmodel::slice::{Endpoint, Slice};
 use skep_netmodel::{BackendState, Backups, ObjectName, Protocol, Quota};
 use skep_netstream::Backlog;
 use skep_proxy::{Input, Ports};
@@ -51,7 +51,7 @@ pub(crate) struct Update {
 pub(crate) struct Endpoints {
     /// By Service; never empty.
     slices: HashMap<ObjectName, Vec<Arc<Slice>>>,
-    by_origin: HashMap<Origin, Arc<Slice>>,
+    by_name: HashMap<ObjectName, Arc<Slice>>,
     changed: BTreeSet<ObjectName>,
     backups: Backups,
     /// The Services that scale to zero. The proxy connects to their cluster IPs, where connections
@@ -81,16 +81,16 @@ impl Endpoints {
         match event {
             // A new list follows. Services that it lacks must lose their endpoints.
             Event::Init => {
-                self.by_origin.clear();
+                self.by_name.clear();
                 self.changed
                     .extend(std::mem::take(&mut self.slices).into_keys());
             }
             Event::Apply(slice) | Event::InitApply(slice) => {
                 // The slice may have belonged to another Service.
-                self.remove_slice(&slice.origin());
+                self.remove_slice(&slice.name());
                 self.add_slice(slice);
             }
-            Event::Delete(slice) => self.remove_slice(&slice.origin()),
+            Event::Delete(slice) => self.remove_slice(&slice.name()),
             Event::InitDone => {}
         }
     }
@@ -158,7 +158,7 @@ impl Endpoints {
 
         let mut slices = Vec::from_iter(of(service).chain(backup.into_iter().flat_map(of)));
         // At a limit, all proxies must leave out the same endpoints.
-        slices.sort_unstable_by_key(|&slice| (slice.cluster, &slice.metadata.name));
+        slices.sort_unstable_by_key(|&slice| (slice.is_remote, &slice.metadata.name));
         slices
     }
 
@@ -166,13 +166,13 @@ impl Endpoints {
         let Some(service) = slice.service_name() else {
             return;
         };
-        self.by_origin.insert(slice.origin(), Arc::clone(&slice));
+        self.by_name.insert(slice.name(), Arc::clone(&slice));
         self.slices.entry(service.clone()).or_default().push(slice);
         self.changed.insert(service);
     }
 
-    fn remove_slice(&mut self, origin: &Origin) {
-        let Some(slice) = self.by_origin.remove(origin) else {
+    fn remove_slice(&mut self, name: &ObjectName) {
+        let Some(slice) = self.by_name.remove(name) else {
             return;
         };
         let Some(service) = slice.service_name() else {

@@ -18,6 +18,7 @@ use skep_netstream::Replica;
 use skep_telemetry::Component;
 use tokio_stream::wrappers::WatchStream;
 
+use crate::linked::LinkedClusters;
 use crate::options::Options;
 use crate::quarantine::Quarantine;
 use crate::settings::{ParseError, parse_domain};
@@ -59,6 +60,7 @@ pub(crate) struct DnsLoop {
     server: skep_dns::Options,
     network: Arc<Network>,
     replica: Replica,
+    linked: Arc<LinkedClusters>,
     quarantine: Quarantine,
 }
 
@@ -71,6 +73,7 @@ impl DnsLoop {
         options: &Options,
         network: Arc<Network>,
         replica: Replica,
+        linked: Arc<LinkedClusters>,
         quarantine: Quarantine,
     ) -> Result<Self, ParseError> {
         let dns = &options.dns;
@@ -96,6 +99,7 @@ impl DnsLoop {
             server,
             network,
             replica,
+            linked,
             quarantine,
         })
     }
@@ -110,7 +114,8 @@ impl DnsLoop {
             self.replica.slices(),
             &self.quarantine,
         );
-        if let Err(error) = serve(self.server, interfaces, changes).await {
+        let outages = self.linked.unreachable().map(Change::unreachable).boxed();
+        if let Err(error) = serve(self.server, interfaces, changes, outages).await {
             tracing::error!(%error, "the DNS server failed; starting a new one");
         }
     }
@@ -121,6 +126,7 @@ async fn serve(
     options: skep_dns::Options,
     mut interfaces: BoxStream<'static, Vec<PodInterface>>,
     mut changes: BoxStream<'static, Change>,
+    mut outages: BoxStream<'static, Change>,
 ) -> io::Result<()> {
     let mut server = Process::start(options, interfaces.next().await.unwrap_or_default()).await?;
     loop {
@@ -133,6 +139,7 @@ async fn serve(
                 Some(next) => server.apply(next).await?,
                 None => return Ok(()),
             },
+            Some(next) = outages.next() => server.apply(next).await?,
             status = server.exited() => return Err(io::Error::other(status?.to_string())),
         }
     }

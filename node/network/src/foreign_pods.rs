@@ -16,7 +16,7 @@ use kube::{Client, ResourceExt as _};
 use parking_lot::Mutex;
 use skep_bpf::{Datapath, Error};
 use skep_netmodel::ObjectName;
-use skep_netmodel::slice::{Origin, Slice};
+use skep_netmodel::slice::Slice;
 use skep_observe::{Difference, Inspector, Verify};
 use tokio::sync::watch;
 
@@ -42,11 +42,11 @@ pub(crate) struct ForeignPods {
 
 #[derive(Default)]
 struct Backends {
-    by_service: HashMap<ObjectName, HashMap<Origin, SlicePods>>,
+    by_service: HashMap<ObjectName, HashMap<ObjectName, SlicePods>>,
     /// The Service of each slice, which a label can change.
-    services: HashMap<Origin, ObjectName>,
+    services: HashMap<ObjectName, ObjectName>,
     /// The slices that a list in progress has not brought yet.
-    unlisted: HashSet<Origin>,
+    unlisted: HashSet<ObjectName>,
 }
 
 impl ForeignPods {
@@ -70,10 +70,10 @@ impl ForeignPods {
         match event {
             Event::Init => backends.unlisted = backends.services.keys().cloned().collect(),
             Event::InitApply(slice) | Event::Apply(slice) => backends.set(slice),
-            Event::Delete(slice) => backends.remove(&slice.origin()),
+            Event::Delete(slice) => backends.remove(&slice.name()),
             Event::InitDone => {
-                for origin in std::mem::take(&mut backends.unlisted) {
-                    backends.remove(&origin);
+                for name in std::mem::take(&mut backends.unlisted) {
+                    backends.remove(&name);
                 }
             }
         }
@@ -160,8 +160,8 @@ impl Verify for ForeignPods {
 
 impl Backends {
     fn set(&mut self, slice: &Slice) {
-        let origin = slice.origin();
-        self.remove(&origin);
+        let name = slice.name();
+        self.remove(&name);
         let Some(service) = slice.service_name() else {
             return;
         };
@@ -169,17 +169,17 @@ impl Backends {
         let endpoints = slice.endpoints().iter();
         let pods = endpoints.filter_map(|it| Some((it.ip()?, it.pod_name.clone()?)));
         let slices = self.by_service.entry(service.clone()).or_default();
-        slices.insert(origin.clone(), pods.collect());
-        self.services.insert(origin, service);
+        slices.insert(name.clone(), pods.collect());
+        self.services.insert(name, service);
     }
 
-    fn remove(&mut self, origin: &Origin) {
-        self.unlisted.remove(origin);
-        let Some(service) = self.services.remove(origin) else {
+    fn remove(&mut self, name: &ObjectName) {
+        self.unlisted.remove(name);
+        let Some(service) = self.services.remove(name) else {
             return;
         };
         if let Some(slices) = self.by_service.get_mut(&service) {
-            slices.remove(origin);
+            slices.remove(name);
             if slices.is_empty() {
                 self.by_service.remove(&service);
             }

@@ -48,6 +48,7 @@ mod host_ports;
 mod inputs;
 mod interfaces;
 mod kube_proxy;
+mod linked;
 mod load_balancers;
 mod loops;
 mod metrics;

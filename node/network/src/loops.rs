@@ -62,6 +62,7 @@ const LOOPS: &[Loop] = &[
     Loop::new("bgp", CNI, start_bgp),
     Loop::new("stale-sockets", ALL, start_stale_sockets),
     Loop::new("outliers", ALL, start_outliers),
+    Loop::new("linked-clusters", SERVING, start_linked_clusters),
     Loop::new("sleep", SERVING, start_sleep),
     Loop::new("activity", SERVING, start_activity),
     Loop::new("activity-report", SERVING, start_activity_report),
@@ -351,6 +352,19 @@ fn start_outliers(wiring: &mut Wiring<'_>) -> Result<()> {
     let tables = wiring.node.tables()?;
 
     wiring.spawn(move |stop| outliers::run(Arc::clone(&tables), stop));
+    Ok(())
+}
+
+fn start_linked_clusters(wiring: &mut Wiring<'_>) -> Result<()> {
+    let tables = wiring.node.tables()?;
+    tables.linked.register_metrics();
+
+    wiring.spawn(move |stop| {
+        let linked = Arc::clone(&tables.linked);
+        let tables = Arc::clone(&tables);
+        let write = move |cluster| outliers::blocking(&tables, move |it| it.follow_outage(cluster));
+        stop.run_until_cancelled_owned(async move { linked.run(write).await })
+    });
     Ok(())
 }
 
@@ -658,7 +672,8 @@ fn start_dns(wiring: &mut Wiring<'_>) -> Result<()> {
     let network = wiring.node.network()?;
     let replica = wiring.watches()?.replica.clone();
     let quarantine = Quarantine::new(&wiring.reporter);
-    let dns = dns::DnsLoop::new(wiring.options, network, replica, quarantine)?;
+    let linked = Arc::clone(&wiring.node.tables()?.linked);
+    let dns = dns::DnsLoop::new(wiring.options, network, replica, linked, quarantine)?;
 
     wiring.spawn(move |stop| stop.run_until_cancelled_owned(dns.clone().run()));
     Ok(())

@@ -282,6 +282,7 @@ impl NodeNetwork {
         .with_traffic(traffic)
         .with_xdp(self.xdp.subscribe())
         .with_paths(self.paths.measured.subscribe())
+        .with_probe(crate::paths::reach::probe)
         .with_wireguard(self.wireguard.clone());
         if self.options.mode.has_pod_network() {
             inspect = inspect.with_bgp(Arc::clone(&self.peers) as _);

@@ -364,16 +364,15 @@ fn locate(tables: &ServiceTables, suspect: &Suspect) -> Option<Comparison> {
     let own = locate(suspect.backend);
     let mut candidates = Cow::Borrowed(spec.healthy());
     let mut others = Vec::new();
-    // Backups belong to another Service, which may have other policies, so they are only witnesses.
-    if spec.options.has_backup {
-        let is_backup = spec
-            .backends
-            .iter()
-            .any(|backend| backend.is_backup() && backend.end() == suspect.backend);
+    // Backups and other clusters may have other policies, so they are only witnesses.
+    if spec.options.has_backup || spec.options.has_clusters {
+        let group = |backend: &Backend| (backend.is_backup(), backend.cluster);
+        let mut backends = spec.backends.iter();
+        let own_group = backends.find(|it| it.end() == suspect.backend).map(group);
         others.extend(
             candidates
                 .to_mut()
-                .extract_if(.., |backend| backend.is_backup() != is_backup)
+                .extract_if(.., |backend| Some(group(backend)) != own_group)
                 .map(|backend| backend.end()),
         );
     }
@@ -478,7 +477,7 @@ async fn probe(endpoint: SocketAddr) -> Probe {
 }
 
 /// Runs a call on a thread for blocking work.
-fn blocking<T: Send + 'static, F: FnOnce(&ServiceTables) -> T + Send + 'static>(
+pub(crate) fn blocking<T: Send + 'static, F: FnOnce(&ServiceTables) -> T + Send + 'static>(
     tables: &Arc<ServiceTables>,
     call: F,
 ) -> impl Future<Output = T> + use<T, F> {

@@ -2,6 +2,7 @@
 
 mod echo;
 mod path;
+pub(crate) mod reach;
 
 use std::collections::BTreeMap;
 use std::io;

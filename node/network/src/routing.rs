@@ -1,6 +1,10 @@
-//! Writes the node's routes, its WireGuard peers and the programs' prefixes, from the Nodes.
+//! Writes the node's routes, its WireGuard peers and the programs' prefixes, from the Nodes and
+//! the ClusterLinks.
+
+mod links;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,15 +13,17 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use kube::runtime::watcher::Event;
+use kube::runtime::watcher::{Config, Event};
 use kube::{Api, ResourceExt as _};
 use skep_bpf::Datapath;
 use skep_cni::{Network, WireGuard, ensure_overlay, remove_overlay, remove_wireguard};
-use skep_netmodel::{Hop, Nodes, RouteSpec, plan_mixed_routing};
+use skep_multicluster::{ClusterLink, LinkPath};
+use skep_netmodel::{Hop, Nodes, RouteSpec, RoutingSpec, cluster_of_node, plan_mixed_routing};
 use skep_netstream::{Item, Mark};
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
+use self::links::Links;
 use crate::encryption::Encryptor;
 use crate::inputs::{Inputs, Listing, Update};
 use crate::options::Options;
@@ -89,6 +95,7 @@ pub(crate) async fn remove_routes(network: &Network) -> Result<()> {
 
 enum Input {
     Item(Item),
+    Link(Event<Arc<ClusterLink>>),
     /// Routes may be missing in the kernel.
     Loss,
     /// A pod was attached or removed.
@@ -105,6 +112,7 @@ pub(crate) struct Routing {
     paths: Arc<Paths>,
     api: Api<Node>,
     nodes: Nodes,
+    links: Links,
     /// The addresses that were free for SNAT at the last write.
     snat_prefixes: Vec<IpNet>,
     /// The problems of the last plan, which are not logged again.
@@ -135,6 +143,7 @@ impl Routing {
             problems: Vec::new(),
             indirect: 0,
             nodes: Nodes::new(),
+            links: Links::new(),
             listing: Listing::new(),
         }
     }
@@ -158,12 +167,15 @@ impl Routing {
         };
         let ticks = (self.options.is_encrypted()).then(tick);
         let pods = WatchStream::from_changes(self.network.subscribe()).map(|_| Input::Pods);
+        let links = skep_informer::watch(&self.api.clone().into_client(), Config::default());
+        let links = links.map(Input::Link).boxed();
         let mut inputs = Inputs::new(
-            [nodes.map(Input::Item).boxed(), losses, pods.boxed()]
+            [nodes.map(Input::Item).boxed(), losses, pods.boxed(), links]
                 .into_iter()
                 .chain(ticks),
         );
 
+        let had_links = self.kernel_has_links();
         let mut unwritten = None;
         let mut changed = false;
         let mut quiet_ticks = 0_u32;
@@ -179,6 +191,12 @@ impl Routing {
                         }
                     }
                     Input::Item(Item::End(mark)) => unwritten = Some(mark),
+                    Input::Link(event) => {
+                        if self.links.handle(event) {
+                            changed = true;
+                            quiet_ticks = 0;
+                        }
+                    }
                     Input::Pods => changed |= self.network.snat_prefixes() != self.snat_prefixes,
                     Input::Tick => {
                         quiet_ticks = quiet_ticks.wrapping_add(1);
@@ -190,7 +208,7 @@ impl Routing {
             }
 
             // A partial list would remove an earlier daemon's routes.
-            if !self.listing.is_complete() {
+            if !self.listing.is_complete() || (had_links && !self.links.is_listed()) {
                 continue;
             }
             let written = if changed {
@@ -216,6 +234,16 @@ impl Routing {
         }
     }
 
+    /// Whether an earlier run has written prefixes for a linked cluster.
+    fn kernel_has_links(&self) -> bool {
+        let listed = &self.options.settings.masquerade_except;
+        let rows = self.datapath.inspect().remotes().unwrap_or_default();
+        rows.iter().any(|row| match row.node {
+            Some(_) => cluster_of_node(&row.name).is_some(),
+            None => listed.iter().all(|it| it.trunc() != row.prefix),
+        })
+    }
+
     /// Handles an event. Returns whether it requires a write.
     fn handle(&mut self, event: Event<Arc<Node>>) -> bool {
         let (changed, problems) = match self.listing.update(event) {
@@ -230,36 +258,43 @@ impl Routing {
         changed
     }
 
+    /// `encrypted` has the tunnel endpoints that are reached through WireGuard.
+    fn plan(&self, encrypted: &BTreeSet<IpAddr>) -> RoutingSpec {
+        let options = &self.options;
+        let is_tunneled = |end| options.routes_all_through_tunnel() || encrypted.contains(&end);
+        let mut listed = options.settings.masquerade_except.clone();
+        listed.extend(self.links.ranges(LinkPath::Routed));
+        let mut spec = plan_mixed_routing(self.nodes.specs(), &options.name, is_tunneled, &listed);
+
+        // Packets for the pods of an unknown or deleted node must not take the default route.
+        let mut ranges = BTreeSet::from_iter(self.links.ranges(LinkPath::Tunnel));
+        if options.requires_encryption() {
+            ranges.extend(self.nodes.specs().flat_map(|node| &node.pod_ranges));
+        }
+        ranges.retain(|range| spec.routes.iter().all(|route| route.prefix != *range));
+        spec.routes
+            .extend(ranges.into_iter().map(|prefix| RouteSpec {
+                prefix,
+                hop: Hop::Unreachable,
+            }));
+        spec
+    }
+
     /// Returns `false` if the kernel refused a route, or if the Node could not be annotated.
     async fn write(&mut self) -> Result<bool> {
         let options = &self.options;
+        let linked = self.links.nodes();
+        let lacks_tunnel = !linked.is_empty() && !options.has_tunnel();
+        self.nodes
+            .set_linked(if lacks_tunnel { Vec::new() } else { linked });
+
         let own = self.nodes.get(&self.options.name);
         let encrypted = self.encryptor.write(options, &self.nodes).await?;
-        let is_tunneled = |end| options.routes_all_through_tunnel() || encrypted.contains(&end);
-        let mut spec = plan_mixed_routing(
-            self.nodes.specs(),
-            &options.name,
-            is_tunneled,
-            &options.settings.masquerade_except,
-        );
-        if options.requires_encryption() {
-            // Packets for the pods of an unknown or deleted node must not take the default route.
-            let ranges: BTreeSet<_> = self
-                .nodes
-                .specs()
-                .flat_map(|node| &node.pod_ranges)
-                .collect();
-            let ranges = ranges
-                .into_iter()
-                .filter(|range| spec.routes.iter().all(|route| route.prefix != **range));
-            spec.routes.extend(
-                ranges
-                    .map(|&prefix| RouteSpec {
-                        prefix,
-                        hop: Hop::Unreachable,
-                    })
-                    .collect::<Vec<_>>(),
-            );
+        let mut spec = self.plan(&encrypted);
+        if lacks_tunnel {
+            let problem = "a ClusterLink has the path Tunnel, which needs --routing vxlan or \
+                --encryption";
+            spec.problems.push(problem.to_owned());
         }
 
         for problem in spec

@@ -115,7 +115,7 @@ fn with_default(mut event: Event<Arc<Service>>, algorithm: Algorithm) -> Event<A
     event
 }
 
-/// Adds a watch of all Nodes, which begins with the first Service that has tiers.
+/// Adds a watch of all Nodes, which begins with the first Service that has tiers within the cluster.
 fn with_nodes(services: Events<Service>, client: Client) -> (Events<Service>, Events<Node>) {
     let needed = CancellationToken::new();
     let nodes = once(needed.clone().cancelled_owned())
@@ -126,7 +126,8 @@ fn with_nodes(services: Events<Service>, client: Client) -> (Events<Service>, Ev
                 .metadata
                 .annotations
                 .as_ref()
-                .is_some_and(|all| Options::parse(all).0.has_tiers())
+                .map(|all| Options::parse(all).0)
+                .is_some_and(|it| it.has_tiers() && !it.has_clusters)
         {
             needed.cancel();
         }

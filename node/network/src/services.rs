@@ -94,9 +94,13 @@ impl ServiceLoop {
         nodes: Events<Node>,
     ) -> Inputs<Input> {
         let quarantine = self.quarantine.clone();
+        let linked = Arc::clone(&self.tables.linked);
         let input = move |item| match item {
             Item::Service(event) => ready(quarantine.pass(event, |_| None).map(Input::Service)),
-            Item::Slice(event) => ready(quarantine.pass(event, |_| None).map(Input::Slice)),
+            Item::Slice(event) => {
+                linked.note_slice(&event);
+                ready(quarantine.pass(event, |_| None).map(Input::Slice))
+            }
             Item::End(mark) => ready(Some(Input::End(mark))),
             _ => ready(None),
         };

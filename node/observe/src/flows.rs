@@ -612,6 +612,7 @@ impl Decoder {
             port: (port != 0).then_some(port.into()),
             pod: address.and_then(|address| names.pod(kernel, &self.sources, address)),
             domain: None,
+            cluster: address.and_then(|it| self.sources.known().find_map(|one| one.cluster_at(it))),
         };
 
         let domain = source.and_then(|source| kernel.resolved_name(source, destination).ok()?);

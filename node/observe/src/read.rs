@@ -335,6 +335,7 @@ fn backend(
         tier: row.tier.map_or("", |tier| tier.name()).to_owned(),
         open,
         pod: row.pod,
+        cluster: String::new(),
     }
 }
 

@@ -27,7 +27,7 @@ use crate::timing::Timing;
 use crate::traffic::Traffic;
 use crate::v1::inspect_server::Inspect;
 use crate::verify::Verify;
-use crate::{encryption, read, v1};
+use crate::{encryption, linked, read, v1};
 
 /// Debug lines that wait for a slow client. When this is full, the programs' buffer drops the
 /// oldest lines.
@@ -72,6 +72,7 @@ pub struct InspectService {
     xdp: Option<watch::Receiver<v1::Xdp>>,
     foreign_pods: Option<FindNamespaces>,
     paths: Option<watch::Receiver<Vec<v1::Path>>>,
+    probe: Option<linked::Probe>,
     /// One search for connections at a time, because tenants can cause them.
     observing: Arc<Mutex<()>>,
     /// For explanations with and without connections. Each copy serves one at a time.
@@ -122,6 +123,7 @@ impl InspectService {
             xdp: None,
             foreign_pods: None,
             paths: None,
+            probe: None,
             observing: Arc::default(),
             trials: Default::default(),
         }
@@ -186,6 +188,15 @@ impl InspectService {
     pub fn with_paths(self, paths: watch::Receiver<Vec<v1::Path>>) -> Self {
         Self {
             paths: Some(paths),
+            ..self
+        }
+    }
+
+    /// Also probes the way to a linked cluster, for `skep cluster link`.
+    #[must_use]
+    pub fn with_probe(self, probe: linked::Probe) -> Self {
+        Self {
+            probe: Some(probe),
             ..self
         }
     }
@@ -346,6 +357,37 @@ impl InspectService {
             .find_map(|one| one.pod_at(address))
     }
 
+    /// All frontends with their backends.
+    async fn services(&self) -> Result<Vec<v1::Service>, Status> {
+        let mut services = self.read_counted(read::services).await?;
+        for service in &mut services {
+            linked::name_backends(service, |address| self.cluster_at(address));
+        }
+        Ok(services)
+    }
+
+    pub(crate) fn cluster_at(&self, address: IpAddr) -> Option<String> {
+        let mut verifiers = self.verifiers.iter().filter_map(Weak::upgrade);
+        verifiers.find_map(|one| one.cluster_at(address))
+    }
+
+    fn linked_clusters(&self) -> Vec<v1::LinkedCluster> {
+        let verifiers = self.verifiers.iter().filter_map(Weak::upgrade);
+        verifiers.flat_map(|one| one.linked_clusters()).collect()
+    }
+
+    /// Probes from the local pod `client`, or without one from the node.
+    async fn reach(&self, query: &Query) -> Result<Vec<v1::Reach>, Status> {
+        let probe = self.probe;
+        let probe = probe.ok_or_else(|| Status::unimplemented("this daemon sends no probes"))?;
+        let Some(client) = query.get("client") else {
+            return linked::reach(probe, query, None).await;
+        };
+        let netns = self.netns_of(client.clone()).await?;
+        let netns = netns.ok_or_else(|| Status::not_found(format!("no local pod {client}")))?;
+        linked::reach(probe, query, Some(netns)).await
+    }
+
     /// A function like [`Verify::policies_of`], which blocks.
     pub(crate) fn policies_of(&self) -> impl Fn(IpAddr, bool) -> Vec<String> + use<> {
         let verifiers = self.verifiers.clone();
@@ -493,11 +535,9 @@ impl InspectService {
     pub(crate) async fn get(&self, noun: &str, query: Query) -> Result<String, Status> {
         let text = match noun {
             "status" => json(&self.status().await?),
-            "backend" => json(&skep_inspect::backends(
-                self.read_counted(read::services).await?,
-            )),
+            "backend" => json(&skep_inspect::backends(self.services().await?)),
             "service" if !query.contains_key("brief") => {
-                let mut rows = self.read_counted(read::services).await?;
+                let mut rows = self.services().await?;
                 if let Some(prefix) = query.get("prefix") {
                     rows.retain(|row| row.name.starts_with(prefix));
                 }
@@ -509,6 +549,8 @@ impl InspectService {
                 json(&self.read(move |it| read::policy(it, &policies_of)).await?)
             }
             "activity" => json(&self.activity(query.get("service"))),
+            "linked-clusters" => json(&self.linked_clusters()),
+            "reach" => json(&self.reach(&query).await?),
             "paths" => json(&self.paths()),
             "prog" => json(&self.programs(None).await?),
             "prog-stats" => json(&self.programs(Some(nouns::sample_interval(&query))).await?),
@@ -615,10 +657,11 @@ impl InspectService {
             explain(&datapath.inspect(), &context, &find_pod, &request)
         });
         match answer.await? {
-            Ok(answer) => Ok(v1::Explanation {
-                node: self.node.clone(),
-                ..answer
-            }),
+            Ok(mut answer) => {
+                answer.node = self.node.clone();
+                linked::end_paths(&mut answer, |address| self.cluster_at(address));
+                Ok(answer)
+            }
             Err(ExplainError::Question(text)) => Err(Status::invalid_argument(text)),
             Err(ExplainError::Datapath(error)) => Err(failed(&error)),
         }

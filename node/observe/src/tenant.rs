@@ -21,7 +21,7 @@ use tonic::{Code, Status};
 use self::budget::Budget;
 use self::flows::Streams;
 use self::scope::Scope;
-use crate::{InspectService, Query, nouns, read, stats, v1};
+use crate::{InspectService, Query, linked, nouns, read, stats, v1};
 
 const TURN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Connections that are scanned before a request checks its budget again.
@@ -57,6 +57,7 @@ impl TenantService {
         self.in_turn(namespace, move |service, scope| async move {
             let budget = Budget::new(client_left);
             let request = Request {
+                service: service.clone(),
                 scope,
                 query,
                 budget,
@@ -160,6 +161,7 @@ async fn answer(service: &InspectService, noun: &str, request: Request) -> Resul
 
 /// A request of a namespace's user.
 struct Request {
+    service: InspectService,
     scope: Scope,
     query: Query,
     budget: Budget,
@@ -210,7 +212,11 @@ impl Request {
         let admit = |rows, bytes| self.budget.admit(rows, bytes);
         let found = kernel.select_services(&is_selected, is_distinct, &admit)?;
 
-        let message = move |row| read::service(row, open);
+        let message = move |row| {
+            let mut message = read::service(row, open);
+            linked::name_backends(&mut message, |address| self.service.cluster_at(address));
+            message
+        };
         Ok(found.map(move |all| rows::services(&self.scope, all.into_iter().map(message))))
     }
 

@@ -27,6 +27,16 @@ pub trait Verify: Send + Sync {
         None
     }
 
+    /// The linked cluster that has a backend with an address, if this component knows Services.
+    fn cluster_at(&self, _address: IpAddr) -> Option<String> {
+        None
+    }
+
+    /// The clusters in which Services have backends, if this component probes them.
+    fn linked_clusters(&self) -> Vec<v1::LinkedCluster> {
+        Vec::new()
+    }
+
     /// Rewrites the desired state, regardless of the kernel's state.
     ///
     /// # Errors

@@ -11,8 +11,8 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use parking_lot::Mutex;
 use serde_json::json;
 use skep_bpf::{Datapath, Options};
-use skep_netmodel::slice::{Origin, Slice};
-use skep_netmodel::{Model, NodeIdentity, Outcome};
+use skep_netmodel::slice::Slice;
+use skep_netmodel::{Model, NodeIdentity, ObjectName, Outcome};
 use skep_testkit::Netns;
 
 use crate::{NODE, POD_PORT, World, ask, call_tcp, datagrams_at};
@@ -304,7 +304,7 @@ impl Objects {
         let name = format!("s{service}-{slice}");
         let current = &self.services[service].slices[slice];
         if current.is_empty() {
-            return self.model.remove_slice(&Origin::local("churn", &name));
+            return self.model.remove_slice(&ObjectName::new("churn", &name));
         }
         let endpoints: Vec<_> = current
             .iter()

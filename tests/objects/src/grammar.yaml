@@ -87,6 +87,7 @@ annotations:
       - {forwarding-mode: snat|dsr}
       - {prefer: zone|node}
       - {backup: <name>}
+      - {clusters: "backup|all|local=90,old=10|old=1"}
       - {removed-backends: keep|reset, outlier-detection: enabled|disabled}
       - {affinity-scope: port|service, udp-flows: keep|move}
       - {slow-start-seconds: <number>}

@@ -4,6 +4,7 @@
   names:
     service.skep.io/affinity-scope: ["Service", "`service` gives a client [one backend for all ports](../guides/networking/balancing.md#affinity), and is the default with port ranges. Otherwise the default is `port`."]
     service.skep.io/backup: ["Service", "Another Service in the namespace, which gets new connections while this one has no healthy backend."]
+    service.skep.io/clusters: ["Service", "How it uses the backends of [linked clusters](../guides/networking/multicluster.md): `backup`, `all`, or weights such as `local=90,old=10`."]
     service.skep.io/lb-algorithm: ["Service", "`random` (the default), `round-robin`, `least-connections`, `maglev` or `source-hash`."]
     service.skep.io/outlier-detection: ["Service", "`enabled` (the default) or `disabled`. Nodes avoid backends that do not accept connections."]
     service.skep.io/prefer: ["Service", "`zone` or `node`. Clients get a nearby backend, unless that would overload it."]
@@ -60,6 +61,7 @@
   text: "You set only `network.skep.io/runs-clients`, and `network.skep.io/service-proxy`. For that, see [Existing clusters](../getting-started/existing-clusters.md)."
   names:
     network.skep.io/mode: ["DaemonSet", "The mode in which the Helm chart is installed."]
+    network.skep.io/remote: ["EndpointSlice", "Marks a slice that is imported from a [linked cluster](../guides/networking/multicluster.md)."]
     network.skep.io/runs-clients: ["Node", "`true` or `false`: whether the node counts as demand for [nearby backends](../guides/networking/tiers.md#nearby-backends). By default, its taints and its role decide."]
     network.skep.io/service-proxy: ["Node", "`skep` makes Skep take over the node's Services from kube-proxy."]
     network.skep.io/serving: ["Node", "`true` once the node no longer needs kube-proxy."]

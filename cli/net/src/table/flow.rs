@@ -64,7 +64,7 @@ fn count(event: &v1::FlowEvent) -> Option<String> {
     }
 }
 
-/// Formats the address, with the pod's or the domain's name if it is known.
+/// Formats the address, with the name of its pod, linked cluster or domain if it is known.
 pub(crate) fn end(end: Option<&v1::FlowEnd>) -> String {
     let Some(end) = end else {
         return "?".to_owned();
@@ -76,8 +76,10 @@ pub(crate) fn end(end: Option<&v1::FlowEnd>) -> String {
         ip.to_owned()
     };
     let address = end.port.map_or(ip.clone(), |port| format!("{ip}:{port}"));
-    end.pod
+    let cluster = end.cluster.as_ref().map(|it| format!("cluster {it}"));
+    cluster
         .as_ref()
+        .or(end.pod.as_ref())
         .or(end.domain.as_ref())
         .map_or(address.clone(), |name| format!("{name} ({address})"))
 }
@@ -92,7 +94,7 @@ mod tests {
                 ip: Some(ip.to_owned()),
                 port,
                 pod: (!pod.is_empty()).then(|| pod.to_owned()),
-                domain: None,
+                ..v1::FlowEnd::default()
             })
         };
         v1::FlowEvent {

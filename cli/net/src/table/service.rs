@@ -199,7 +199,7 @@ pub(crate) fn service_details(rows: &[v1::Service]) -> Text {
                 state(backend),
                 weight,
                 count(backend.open),
-                or_dash(&backend.pod),
+                owner(backend),
             ]
         };
         let number = if one.id == 0 { "+ROW" } else { "ROW" };
@@ -211,6 +211,14 @@ pub(crate) fn service_details(rows: &[v1::Service]) -> Text {
         let _ = writeln!(out, "{list}\n");
     }
     Text::Plain(out)
+}
+
+/// A backend's pod, or its linked cluster, whose pods are unknown here.
+fn owner(backend: &v1::Backend) -> String {
+    match backend.cluster.as_str() {
+        "" => or_dash(&backend.pod),
+        cluster => format!("in cluster {cluster}"),
+    }
 }
 
 /// The line above a frontend's backends. Features that are off are left out.
@@ -264,7 +272,7 @@ pub(crate) fn backends(rows: &[v1::Backend]) -> Text {
             or_zero(one.weight),
             count(one.open),
             or_dash(&one.service),
-            or_dash(&one.pod),
+            owner(one),
         ]
     };
 

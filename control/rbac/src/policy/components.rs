@@ -74,6 +74,7 @@ pub(super) fn node_rules() -> Vec<PolicyRule> {
             &["skep.io"],
             &[
                 "bgppeers",
+                "clusterlinks",
                 "egressaddresses",
                 "issuedcertificates",
                 "l2announcements",

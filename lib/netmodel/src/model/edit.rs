@@ -68,9 +68,10 @@ impl Model {
             return None;
         }
 
-        // A Maglev table depends on all backends.
+        // A Maglev table depends on all backends, and so do the weights that give clusters shares.
         let ports = &self.services.get(service)?.ports;
         if !self.specs.contains_key(service)
+            || self.tier_context(service).clusters.is_some()
             || ports.iter().any(|port| port.options.algorithm.is_hashed())
         {
             return None;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use super::{Model, Outcome, missing, object_name};
 use crate::ObjectName;
 use crate::candidates::{Candidates, SliceKey};
-use crate::slice::{Origin, Slice};
+use crate::slice::Slice;
 
 /// What the slices of a Service say about its pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,8 +33,8 @@ impl Model {
     }
 
     /// The Service to which a known slice belongs.
-    pub fn service_of_slice(&self, origin: &Origin) -> Option<&ObjectName> {
-        self.slice_service.get(origin)
+    pub fn service_of_slice(&self, slice: &ObjectName) -> Option<&ObjectName> {
+        self.slice_service.get(slice)
     }
 
     /// Adds or updates an EndpointSlice.
@@ -48,8 +48,8 @@ impl Model {
         }
         problems.extend(slice.problems());
 
-        let origin = slice.origin();
-        let decoded = Candidates::new(SliceKey::of(&origin), slice, &self.node);
+        let name = slice.name();
+        let decoded = Candidates::new(name.name.as_str().into(), slice, &self.node);
         let service = slice.service_name().filter(|_| !slice.skips_proxy);
         let mut outcome = Outcome {
             problems,
@@ -59,7 +59,7 @@ impl Model {
         if service.is_some() {
             self.add_local(&decoded, &mut outcome.local);
         }
-        let former = self.unlink_slice(&origin, &mut outcome.local);
+        let former = self.unlink_slice(&name, &mut outcome.local);
 
         // If the label has changed, the slice leaves one Service and joins another.
         let mut touched: BTreeSet<ObjectName> = former.into_iter().collect();
@@ -70,7 +70,7 @@ impl Model {
             // Most Services have one slice, and there are many Services.
             slices.reserve_exact(1);
             slices.insert(at, decoded);
-            self.slice_service.insert(origin, service.clone());
+            self.slice_service.insert(name, service.clone());
             touched.insert(service);
         }
 
@@ -84,9 +84,9 @@ impl Model {
     }
 
     /// Removes an EndpointSlice.
-    pub fn remove_slice(&mut self, origin: &Origin) -> Outcome {
+    pub fn remove_slice(&mut self, name: &ObjectName) -> Outcome {
         let mut outcome = Outcome::default();
-        if let Some(service) = self.unlink_slice(origin, &mut outcome.local) {
+        if let Some(service) = self.unlink_slice(name, &mut outcome.local) {
             outcome.extend(self.refresh_slices(&service));
             outcome.extend(self.refresh_backed(&service));
         }
@@ -94,10 +94,10 @@ impl Model {
     }
 
     /// Removes all EndpointSlices that are not listed, after a relist.
-    pub fn retain_slices(&mut self, listed: &[Origin]) -> Outcome {
+    pub fn retain_slices(&mut self, listed: &[ObjectName]) -> Outcome {
         let mut all = Outcome::default();
-        for origin in missing(self.slice_service.keys(), listed) {
-            all.extend(self.remove_slice(&origin));
+        for name in missing(self.slice_service.keys(), listed) {
+            all.extend(self.remove_slice(&name));
         }
         all
     }
@@ -132,11 +132,11 @@ impl Model {
 
     fn unlink_slice(
         &mut self,
-        origin: &Origin,
+        name: &ObjectName,
         local: &mut Vec<(IpAddr, bool)>,
     ) -> Option<ObjectName> {
-        let service = self.slice_service.remove(origin)?;
-        let key = SliceKey::of(origin);
+        let service = self.slice_service.remove(name)?;
+        let key = SliceKey::from(name.name.as_str());
         if let Some(slices) = self.slices.get_mut(&service) {
             let former = slices
                 .binary_search_by(|it| it.key.cmp(&key))

@@ -1,12 +1,13 @@
 //! The Services whose specs also depend on the nodes, or on the slices of a backup.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
-use skep_balancing::{BACKUP, Prefer};
+use skep_balancing::{BACKUP, Clusters, Prefer};
 
+use super::linked;
 use super::specs::{List, backends_of, local_backends};
 use super::{Model, Outcome};
 use crate::adjust::Overlay;
@@ -24,6 +25,8 @@ pub(super) struct Tiering {
     /// The Services that prefer near backends.
     preferring: BTreeSet<ObjectName>,
     pub(super) backups: Backups,
+    /// The Services that use linked clusters.
+    clusters: HashMap<ObjectName, Clusters>,
 }
 
 /// The inputs of one Service's tiers, besides its own slices.
@@ -32,6 +35,7 @@ pub(super) struct TierContext<'a> {
     census: &'a Census,
     node: &'a str,
     pub(super) backup: &'a [Candidates],
+    pub(super) clusters: Option<&'a Clusters>,
 }
 
 /// How the endpoints of a spec become members of its tiers. It depends on all of them.
@@ -62,6 +66,12 @@ impl Model {
             self.tiering.preferring.remove(name);
         }
 
+        let annotations = service.and_then(|service| service.metadata.annotations.as_ref());
+        match annotations.and_then(|all| Clusters::parse(all).ok()?) {
+            Some(clusters) => self.tiering.clusters.insert(name.clone(), clusters),
+            None => self.tiering.clusters.remove(name),
+        };
+
         let changed = self.tiering.backups.set(name, service);
         self.refresh_each(changed)
     }
@@ -84,6 +94,7 @@ impl Model {
             census: &self.tiering.census,
             node: &self.node.name,
             backup,
+            clusters: self.tiering.clusters.get(service),
         }
     }
 
@@ -114,7 +125,9 @@ impl Model {
 impl TierContext<'_> {
     /// The local backends that the health check for load balancers counts.
     pub(super) fn local_backends(self, port: &Port, own: &[Candidates]) -> Vec<IpAddr> {
-        let uses_own = self.backup.is_empty() || backends_of(port, own).iter().any(is_ready);
+        let uses_own = self.backup.is_empty()
+            || self.clusters.is_some()
+            || backends_of(port, own).iter().any(is_ready);
         local_backends(port, if uses_own { own } else { self.backup }).collect()
     }
 
@@ -129,13 +142,17 @@ impl TierContext<'_> {
         if !spec.options.has_tiers() {
             return;
         }
-        let hints = Hints::of(all.iter().copied());
 
         // A pod that both Services select counts as the Service's own.
         let mut backup = backends_of(port, self.backup);
         let ends: BTreeSet<_> = all.iter().map(|(backend, _)| backend.end()).collect();
         backup.retain(|(backend, _)| !ends.contains(&backend.end()));
 
+        if let Some(clusters) = self.clusters {
+            return linked::add_tiers(spec, clusters, list.policy, all, &backup);
+        }
+
+        let hints = Hints::of(all.iter().copied());
         let ranking @ Ranking {
             prefer, has_backup, ..
         } = self.ranking(port, list, &hints, backup.len());

@@ -9,7 +9,6 @@ use skep_codec::from_value;
 
 use super::*;
 use crate::backups::BACKUP_USERS_MAX;
-use crate::slice::Origin;
 use crate::{
     Adjustments, Census, Model, NodeIdentity, ObjectName, Outcome, ServiceSpec, ZONE,
     weighted_round_robin,
@@ -247,7 +246,7 @@ fn a_backup_serves_only_while_no_backend_is_healthy() {
     model.defer(true);
     assert!(
         model
-            .remove_slice(&Origin::local("a", "spare"))
+            .remove_slice(&ObjectName::new("a", "spare"))
             .deferred
             .contains(&ObjectName::new("a", "web"))
     );

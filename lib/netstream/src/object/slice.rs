@@ -9,7 +9,9 @@ use bytes::Bytes;
 use k8s_openapi::api::discovery::v1 as api;
 use kube::ResourceExt as _;
 use prost::Message as _;
-use skep_netmodel::slice::{Address, Conditions, Endpoint, SERVICE_NAME, Slice, TRIGGER_TIME};
+use skep_netmodel::slice::{
+    Address, Conditions, Endpoint, SERVICE_NAME, Slice, TRIGGER_TIME, import_source,
+};
 use skep_netmodel::{NodeId, WEIGHTS};
 
 use super::{HEADLESS, PROXY_NAME, cut, entry_of, filled, port, restore_identity, short};
@@ -48,6 +50,7 @@ pub fn decode_slice(entry: &Entry) -> Option<Slice> {
 fn encode(slice: &api::EndpointSlice) -> Option<Bytes> {
     let labels = slice.labels();
     let service = labels.get(SERVICE_NAME).filter(|name| !name.is_empty())?;
+    let source = import_source(labels);
     let address_type = Some(&slice.address_type).filter(|name| *name != IPV4);
     let weights = slice
         .annotations()
@@ -64,6 +67,8 @@ fn encode(slice: &api::EndpointSlice) -> Option<Bytes> {
         ports: ports.collect(),
         endpoints: endpoints.collect(),
         weights: weights.cloned().unwrap_or_default(),
+        source_cluster: source.map(|(name, _)| cut(name)).unwrap_or_default(),
+        is_remote: source.is_some_and(|(_, is_remote)| is_remote),
     };
     Some(value.encode_to_vec().into())
 }
@@ -106,6 +111,8 @@ fn decode(value: v1::Slice) -> Slice {
     let mut slice = Slice::new(filled(value.address_type).as_deref().unwrap_or(IPV4));
     slice.service = filled(value.service);
     slice.skips_proxy = value.is_headless;
+    slice.source_cluster = filled(value.source_cluster).map(Into::into);
+    slice.is_remote = value.is_remote;
 
     slice.set_ports(value.ports.iter().map(|port| {
         let protocol = Some(port.protocol.as_str()).filter(|name| !name.is_empty());

@@ -26,6 +26,8 @@ pub(super) enum Kind {
     RetainServices(BTreeSet<ObjectName>),
     RetainSlices(BTreeSet<ObjectName>),
     Complete,
+    /// In no snapshot, because only a running daemon probes.
+    Unreachable(BTreeSet<Box<str>>),
 }
 
 impl Change {
@@ -71,6 +73,12 @@ impl Change {
     #[must_use]
     pub fn retain_slices(listed: BTreeSet<ObjectName>) -> Self {
         Self(Kind::RetainSlices(listed))
+    }
+
+    /// Sets the linked clusters whose endpoints are left out of the answers for a Service's name.
+    #[must_use]
+    pub fn unreachable(clusters: BTreeSet<Box<str>>) -> Self {
+        Self(Kind::Unreachable(clusters))
     }
 
     /// Marks the zone as synced. From now on, a name without an object does not exist.

@@ -8,7 +8,7 @@ use hickory_proto::rr::rdata::{CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 use super::object::{Endpoint, Port, Records, Slice, undashed};
-use super::{Namespace, Zone};
+use super::{CLUSTERSET, Namespace, Zone};
 
 /// The version of the specification that the names follow.
 const SCHEMA_VERSION: &str = "1.1.0";
@@ -56,29 +56,31 @@ pub(crate) struct Answer {
 
 /// The endpoints and ports that the labels before a Service's name select. Empty fields select all.
 #[derive(Clone, Copy, Default)]
-struct Selector<'a> {
-    host: &'a str,
-    port: &'a str,
-    protocol: &'a str,
+pub(super) struct Selector<'a> {
+    pub(super) host: &'a str,
+    pub(super) port: &'a str,
+    pub(super) protocol: &'a str,
 }
 
 /// The selected endpoints of a slice.
-struct Selected<'a> {
-    slice: &'a Slice,
-    endpoints: Vec<&'a Endpoint>,
+pub(super) struct Selected<'a> {
+    pub(super) slice: &'a Slice,
+    pub(super) endpoints: Vec<&'a Endpoint>,
 }
 
 impl Zone {
     /// The records of a name. `None` if the name is outside the zone.
     pub(crate) fn find(&self, name: &Name, kind: RecordType) -> Option<Found> {
-        if !self.domain.zone_of(name) {
+        let Some(domain) = self.domain_of(name) else {
             return self.find_reverse(name, kind);
-        }
+        };
 
         let lower = name.to_lowercase();
-        let found = self.own_labels(&lower).map_or(Found::NoName, |labels| {
-            self.find_labels(name, &labels, kind)
-        });
+        let found = match labels_before(domain, &lower) {
+            Some(labels) if *domain == self.domain => self.find_labels(name, &labels, kind),
+            Some(labels) => self.find_in_clusterset(name, &labels, kind),
+            None => Found::NoName,
+        };
         Some(match found {
             // The name may belong to an object that has not arrived yet.
             Found::NoName if !self.complete => Found::Unknown,
@@ -89,9 +91,7 @@ impl Zone {
     /// Whether a name could be a Service's, or is below a Service that exists.
     pub(crate) fn is_service_name(&self, name: &Name) -> bool {
         let lower = name.to_lowercase();
-        let labels = self
-            .own_labels(&lower)
-            .filter(|_| self.domain.zone_of(name));
+        let labels = labels_before(&self.domain, &lower).filter(|_| self.domain.zone_of(name));
         match labels.as_deref() {
             Some([_, _, "svc"]) => true,
             Some([.., service, namespace, "svc"]) => self
@@ -102,8 +102,8 @@ impl Zone {
         }
     }
 
-    /// The SOA record, which holds the TTL of negative answers (RFC 2308).
-    pub(crate) fn soa(&self) -> Option<Record> {
+    /// The SOA record of a name's domain, which holds the TTL of negative answers (RFC 2308).
+    pub(crate) fn soa(&self, name: &Name) -> Option<Record> {
         let server = self.below_domain(&["ns", "dns"])?;
         let admin = self.below_domain(&["hostmaster"])?;
         let soa = SOA::new(
@@ -115,29 +115,20 @@ impl Zone {
             EXPIRE_S,
             TTL_S,
         );
-        Some(record(&self.domain, RData::SOA(soa)))
+        let domain = self.domain_of(name).unwrap_or(&self.domain);
+        Some(record(domain, RData::SOA(soa)))
     }
 
-    /// The labels before the domain. `None` if one is not text.
-    fn own_labels<'a>(&self, name: &'a Name) -> Option<Vec<&'a str>> {
-        let own_len = name.iter().len().checked_sub(self.domain.iter().len())?;
-        let own = name.iter().take(own_len);
-        own.map(|label| std::str::from_utf8(label).ok()).collect()
+    fn domain_of(&self, name: &Name) -> Option<&Name> {
+        let mut domains = [&self.domain, &*CLUSTERSET].into_iter();
+        domains.find(|domain| domain.zone_of(name))
     }
 
     /// `labels` are those before the domain, in lower case.
     fn find_labels(&self, name: &Name, labels: &[&str], kind: RecordType) -> Found {
         match labels {
             [] => self.apex(name, kind),
-            ["dns-version"] => answer(kind, RecordType::TXT, || {
-                let version = TXT::try_from(SCHEMA_VERSION.to_owned())
-                    .ok()
-                    .map(RData::TXT);
-                version
-                    .map(|version| Record::from_rdata(name.clone(), SCHEMA_TTL_S, version))
-                    .into_iter()
-                    .collect()
-            }),
+            ["dns-version"] => schema_version(name, SCHEMA_VERSION, kind),
             ["ns", "dns"] => addresses(name, self.servers.iter().copied(), kind),
             // Empty non-terminals. `dns` is not among them: it would end musl's search for a host
             // of that name.
@@ -167,10 +158,10 @@ impl Zone {
         }
     }
 
-    fn apex(&self, name: &Name, kind: RecordType) -> Found {
+    pub(super) fn apex(&self, name: &Name, kind: RecordType) -> Found {
         Found::Answer(match (kind, self.below_domain(&["ns", "dns"])) {
             (RecordType::SOA, _) => Answer {
-                records: self.soa().into_iter().collect(),
+                records: self.soa(name).into_iter().collect(),
                 additionals: Vec::new(),
             },
             (RecordType::NS, Some(server)) => Answer {
@@ -239,7 +230,7 @@ impl Zone {
             let endpoints = selected.iter().flat_map(|selected| &selected.endpoints);
             return addresses(name, endpoints.map(|endpoint| endpoint.address), kind);
         }
-        Found::Answer(service_records(name, &selected, selector, |endpoint| {
+        Found::Answer(service_records(name, &selected, selector, |_, endpoint| {
             let host = of_endpoints.then(|| endpoint.label());
             let labels: Vec<&str> = host
                 .as_deref()
@@ -314,7 +305,7 @@ impl Zone {
 }
 
 impl<'a> Selector<'a> {
-    fn of(labels: &[&'a str]) -> Option<Self> {
+    pub(super) fn of(labels: &[&'a str]) -> Option<Self> {
         // CoreDNS also accepts a port and a protocol without their underscores.
         let bare = |label: &'a str| label.strip_prefix('_').unwrap_or(label);
         match *labels {
@@ -342,7 +333,10 @@ impl<'a> Selector<'a> {
     }
 
     /// Leaves out the slices without a selected endpoint.
-    fn select<'s>(&self, slices: impl IntoIterator<Item = &'s Slice>) -> Vec<Selected<'s>> {
+    pub(super) fn select<'s>(
+        &self,
+        slices: impl IntoIterator<Item = &'s Slice>,
+    ) -> Vec<Selected<'s>> {
         let address = undashed(self.host);
         let mut unsearched = DNS_ENDPOINTS_MAX;
         let needs_port = !self.port.is_empty() || !self.protocol.is_empty();
@@ -366,12 +360,29 @@ impl<'a> Selector<'a> {
     }
 }
 
+/// The labels of a name before its domain. `None` if one is not text.
+fn labels_before<'a>(domain: &Name, name: &'a Name) -> Option<Vec<&'a str>> {
+    let own_len = name.iter().len().checked_sub(domain.iter().len())?;
+    let own = name.iter().take(own_len);
+    own.map(|label| std::str::from_utf8(label).ok()).collect()
+}
+
+pub(super) fn schema_version(name: &Name, version: &str, kind: RecordType) -> Found {
+    answer(kind, RecordType::TXT, || {
+        let version = TXT::try_from(version.to_owned()).ok().map(RData::TXT);
+        version
+            .map(|version| Record::from_rdata(name.clone(), SCHEMA_TTL_S, version))
+            .into_iter()
+            .collect()
+    })
+}
+
 /// An `SRV` record for each selected endpoint and port, and the addresses of their targets.
-fn service_records(
+pub(super) fn service_records(
     name: &Name,
     selected: &[Selected<'_>],
     selector: Selector<'_>,
-    target: impl Fn(&Endpoint) -> Option<Name>,
+    target: impl Fn(&Slice, &Endpoint) -> Option<Name>,
 ) -> Answer {
     let pairs = selected.iter().flat_map(|selected| {
         let ports = selected
@@ -383,16 +394,16 @@ fn service_records(
             selected
                 .endpoints
                 .iter()
-                .map(|endpoint| (port.number, *endpoint))
+                .map(|endpoint| (port.number, selected.slice, *endpoint))
         })
     });
-    let pairs: Vec<(u16, &Endpoint)> = pairs.take(DNS_RECORDS_MAX).collect();
+    let pairs: Vec<(u16, &Slice, &Endpoint)> = pairs.take(DNS_RECORDS_MAX).collect();
 
     let mut found = Answer::default();
     let mut seen_ports = HashSet::new();
     let mut seen_addresses = HashSet::new();
-    for &(port, endpoint) in &pairs {
-        let Some(target) = target(endpoint) else {
+    for &(port, slice, endpoint) in &pairs {
+        let Some(target) = target(slice, endpoint) else {
             continue;
         };
         // An endpoint repeats for each port, and a host name for each address family.
@@ -449,7 +460,11 @@ fn answer(asked: RecordType, has: RecordType, records: impl FnOnce() -> Vec<Reco
 }
 
 /// The addresses of the family that was asked for, each once.
-fn addresses(name: &Name, all: impl IntoIterator<Item = IpAddr>, kind: RecordType) -> Found {
+pub(super) fn addresses(
+    name: &Name,
+    all: impl IntoIterator<Item = IpAddr>,
+    kind: RecordType,
+) -> Found {
     let mut seen = BTreeSet::new();
     let fits = |ip: &IpAddr| {
         matches!(

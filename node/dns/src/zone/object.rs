@@ -34,6 +34,9 @@ pub(super) struct Slice {
     /// The first endpoint, if the slice has domain names instead of IP addresses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) alias: Option<Box<str>>,
+    /// The cluster from which it is imported.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) cluster: Option<Box<str>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -74,6 +77,7 @@ impl Records {
             endpoints,
             ports: ports.collect(),
             alias: None,
+            cluster: None,
         })
     }
 
@@ -106,6 +110,7 @@ impl Slice {
                 endpoints: Vec::new(),
                 ports: Vec::new(),
                 alias: first.map(|endpoint| endpoint.address.to_string().into()),
+                cluster: None,
             };
         }
 
@@ -127,10 +132,15 @@ impl Slice {
             endpoints: endpoints.collect(),
             ports: ports.collect(),
             alias: None,
+            cluster: slice.source_cluster.clone(),
         }
     }
 
+    /// The addresses that get a PTR record. Those of an imported slice have their own cluster's.
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
+        if self.cluster.is_some() {
+            return Vec::new();
+        }
         let distinct: BTreeSet<IpAddr> = self
             .endpoints
             .iter()

@@ -422,3 +422,58 @@ fn all_addresses_of_ready_endpoints_are_published_once() {
     let counts = ["10.42.0.1", "10.42.0.2", "10.42.0.3"].map(|ip| answer.matches(ip).count());
     assert_eq!(counts, [1, 1, 0], "{answer}");
 }
+
+/// [`zone`] with the imports `web` and `db`, which the clusters `new` and `old` export.
+fn zone_with_imports() -> Zone {
+    let mut zone = zone();
+    let ports = json!([{"name": "http", "port": 80}]);
+    for (name, ip) in [("web-clusterset", "10.96.0.8"), ("db-clusterset", "None")] {
+        let spec = json!({"clusterIP": ip, "ports": ports});
+        zone.apply(Change::service(&service("shop", name, &spec)));
+    }
+    for (number, cluster) in [(1, "new"), (2, "old")] {
+        let endpoints = json!([{"addresses": [format!("10.{number}.0.1")], "hostname": "db-0"}]);
+        let mut imported = slice("db-clusterset", number, "IPv4", &endpoints, &ports);
+        imported.source_cluster = Some(cluster.into());
+        zone.apply(Change::slice(&imported));
+    }
+    zone
+}
+
+#[test]
+fn the_tables_of_the_multicluster_specification() {
+    let zone = zone_with_imports();
+    let web = "0 100 80 web.shop.svc.clusterset.local. + 10.96.0.8";
+    let db = "0 50 80 db-0.new.db.shop.svc.clusterset.local., \
+        0 50 80 db-0.old.db.shop.svc.clusterset.local. + 10.1.0.1, 10.2.0.1";
+    for (name, kind, expected) in [
+        ("dns-version", "TXT", "1.0.0"),
+        ("web.shop.svc", "A", "10.96.0.8"),
+        ("web.shop.svc", "SRV", web),
+        ("_http._tcp.web.shop.svc", "SRV", web),
+        ("_tcp.web.shop.svc", "SRV", ""),
+        ("db.shop.svc", "A", "10.1.0.1, 10.2.0.1"),
+        ("db.shop.svc", "SRV", db),
+        ("db-0.old.db.shop.svc", "A", "10.2.0.1"),
+        ("old.db.shop.svc", "A", ""),
+        ("db-0.db.shop.svc", "A", "no name"),
+        ("db-0.far.db.shop.svc", "A", "no name"),
+        ("kubernetes.default.svc", "A", "no name"),
+    ] {
+        let question = format!("{name}.clusterset.local. {kind}");
+        assert_eq!(ask(&zone, &question), expected, "{question}");
+    }
+    assert_eq!(ask(&zone, "web.shop.svc A"), "10.96.0.7");
+    assert_eq!(ask(&zone, "1.0.2.10.in-addr.arpa. PTR"), "elsewhere");
+}
+
+#[test]
+fn an_unreachable_cluster_is_left_out_unless_it_is_asked_for() {
+    let mut zone = zone_with_imports();
+    zone.apply(Change::unreachable(["old".into()].into()));
+    assert_eq!(ask(&zone, "db.shop.svc.clusterset.local. A"), "10.1.0.1");
+    assert_eq!(
+        ask(&zone, "db-0.old.db.shop.svc.clusterset.local. A"),
+        "10.2.0.1"
+    );
+}

@@ -1,7 +1,7 @@
 //! Writes Services to the datapath, with this node's ejections and slow starts.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -9,14 +9,16 @@ use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use skep_bpf::{Applied, Datapath, Drift, Error, OpenConnections};
 use skep_clock::InstantExt as _;
+use skep_netmodel::slice::ClusterId;
 use skep_netmodel::{
-    Adjustments, BackendState, Census, Change, Edit, Ejection, ObjectName, PortName, Protocol,
-    ServiceSpec,
+    Adjustments, BackendState, Census, Change, Edit, Ejection, ObjectName, Outages, PortName,
+    Protocol, ServiceSpec,
 };
 use skep_observe::{Difference, Inspector, Verify, v1};
 use tokio::sync::{Notify, watch};
 
 use super::tracker::TableUpdate;
+use crate::linked::LinkedClusters;
 use crate::sleep::Sleepers;
 use crate::stale::PodNamespaces;
 
@@ -25,6 +27,8 @@ use crate::stale::PodNamespaces;
 const COUNT_REUSE: u32 = 20;
 /// The time after which a round of slow starts leaves a namespace's other ports to the next round.
 const SLOW_START_TURN: Duration = Duration::from_millis(50);
+/// The ports that the outage of a linked cluster rewrites before other changes get a turn.
+const OUTAGE_TURN_PORTS: usize = 32;
 
 /// The kernel's service tables.
 pub(crate) struct ServiceTables {
@@ -40,6 +44,7 @@ pub(crate) struct ServiceTables {
     /// Set once the pod network is open, which needs the datapath first.
     pub(crate) pods: OnceLock<PodNamespaces>,
     pub(crate) sleepers: Sleepers,
+    pub(crate) linked: Arc<LinkedClusters>,
     /// The ready Nodes, for Services with tiers.
     pub(crate) census: watch::Sender<Arc<Census>>,
     /// The last count of open connections, and until when it is reused.
@@ -53,6 +58,7 @@ struct Desired {
     specs: BTreeMap<PortName, Arc<ServiceSpec>>,
     /// The ports that have adjustments, as the kernel has them.
     adjusted: BTreeMap<PortName, (Adjustments, Arc<ServiceSpec>)>,
+    outages: Outages,
 }
 
 impl Desired {
@@ -79,9 +85,9 @@ impl Desired {
             self.adjusted.remove(change.name());
             return (change.clone(), None);
         };
-        // A new port has no adjustments: its first backends need no slow start.
+        // The first backends of a new port need no slow start.
         let Some(former) = self.specs.insert(spec.name.clone(), Arc::clone(spec)) else {
-            return (change.clone(), None);
+            return self.adjust(spec, None, now, |_| {});
         };
         // An edit is usable only if it leads from exactly the last version to this one.
         let edit =
@@ -104,6 +110,7 @@ impl Desired {
         let (adjustments, former) = self.adjusted.remove(&spec.name).unzip();
         let mut adjustments = adjustments.unwrap_or_default();
         change(&mut adjustments);
+        adjustments.set_outages(spec, &self.outages);
         let edit = edit
             .map(|edit| adjustments.apply_edit(edit, former.as_ref().unwrap_or(&edit.former), now));
 
@@ -168,6 +175,7 @@ impl ServiceTables {
             created: Instant::now(),
             pods: OnceLock::new(),
             sleepers: Sleepers::default(),
+            linked: Arc::default(),
             census: watch::Sender::default(),
             open: Mutex::default(),
         }
@@ -197,7 +205,10 @@ impl ServiceTables {
     pub(super) fn apply(&self, update: &TableUpdate) -> Result<usize, Error> {
         let mut desired = self.desired.lock();
         let now = self.created.elapsed();
-        let desired = desired.get_or_insert_default();
+        let desired = desired.get_or_insert_with(|| Desired {
+            outages: self.adopt_outages(),
+            ..Desired::default()
+        });
         let has_sleeper = update.has_sleeper();
         if has_sleeper {
             self.sleepers.prepare(&self.datapath);
@@ -211,6 +222,7 @@ impl ServiceTables {
                     }
                     // Ports that remain keep their ejections and slow starts.
                     let mut former = std::mem::take(desired);
+                    desired.outages = std::mem::take(&mut former.outages);
                     for spec in specs {
                         desired.specs.extend(former.specs.remove_entry(&spec.name));
                         desired
@@ -325,6 +337,36 @@ impl ServiceTables {
         }
     }
 
+    /// Writes the ports with backends in a linked cluster, after a change of its outage.
+    pub(crate) fn follow_outage(&self, cluster: ClusterId) {
+        let mut ports = Vec::new();
+        if let Some(desired) = &mut *self.desired.lock() {
+            desired.outages = self.linked.outages();
+            let affected = desired.specs.values().filter(|it| it.has_cluster(cluster));
+            ports.extend(affected.map(|spec| spec.name.clone()));
+        }
+
+        for turn in ports.chunks(OUTAGE_TURN_PORTS) {
+            let specs = |desired: &Desired, _| {
+                let current = turn.iter().filter_map(|port| desired.specs.get(port));
+                current.cloned().collect()
+            };
+            self.adjust(specs, |_, _| {});
+        }
+        // UDP ports no longer list the backends of an unreachable cluster.
+        self.backends_removed.notify_one();
+    }
+
+    /// Without this, a restart would send connections to an unreachable cluster until it is probed.
+    fn adopt_outages(&self) -> Outages {
+        self.linked.adopt(|| {
+            let services = self.datapath.inspect().services().unwrap_or_default();
+            let backends = services.into_iter().flat_map(|service| service.backends);
+            backends.map(|it| (it.address, it.state)).collect()
+        });
+        self.linked.outages()
+    }
+
     /// Ends all ejections and slow starts.
     pub(crate) fn clear_adjustments(&self) {
         self.adjust(
@@ -416,6 +458,14 @@ impl Verify for ServiceTables {
         self.datapath
             .repair_services(desired.written().map(AsRef::as_ref))
             .map(drop)
+    }
+
+    fn cluster_at(&self, address: IpAddr) -> Option<String> {
+        Some(self.linked.cluster_at(address)?.to_string())
+    }
+
+    fn linked_clusters(&self) -> Vec<v1::LinkedCluster> {
+        self.linked.rows()
     }
 
     fn activity(&self) -> Vec<v1::Activity> {

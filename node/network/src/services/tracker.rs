@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
 use skep_bpf::Room;
-use skep_netmodel::slice::{Origin, Slice};
+use skep_netmodel::slice::Slice;
 use skep_netmodel::{
     Census, Change, Edit, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome,
     PortName, Problem, ServiceSpec,
@@ -97,7 +97,7 @@ pub(crate) struct ServiceTracker {
     /// For a list in progress only the names are kept, and each object is processed at once.
     /// Keeping all objects would dominate the daemon's memory.
     services: Listing<ObjectName>,
-    slices: Listing<Origin>,
+    slices: Listing<ObjectName>,
     /// Whether the node's host ports are known.
     host_ports_known: bool,
     /// Whether the kernel matches the model, except for `pending` and `large`.
@@ -111,7 +111,7 @@ pub(crate) struct ServiceTracker {
     problems: Vec<Problem>,
     health: Vec<(ObjectName, Option<HealthCheck>)>,
     /// For each EndpointSlice, the time of its last change.
-    triggers: HashMap<Origin, Timestamp>,
+    triggers: HashMap<ObjectName, Timestamp>,
     /// For each Service, the time of its oldest change that is not written yet.
     unwritten: HashMap<ObjectName, Timestamp>,
     /// The same for the Services that have had their turn.
@@ -340,16 +340,16 @@ impl ServiceTracker {
                 self.model.upsert_slice(&slice)
             }
             Event::Delete(slice) => {
-                let origin = slice.origin();
-                self.triggers.remove(&origin);
-                self.model.remove_slice(&origin)
+                let name = slice.name();
+                self.triggers.remove(&name);
+                self.model.remove_slice(&name)
             }
             Event::Init => {
                 self.slices.begin();
                 Outcome::default()
             }
             Event::InitApply(slice) => {
-                self.slices.add(slice.origin());
+                self.slices.add(slice.name());
                 self.model.upsert_slice(&slice)
             }
             Event::InitDone => self.model.retain_slices(&self.slices.end()),
@@ -367,7 +367,7 @@ impl ServiceTracker {
         if time < self.started {
             return;
         }
-        if self.triggers.insert(slice.origin(), time) != Some(time)
+        if self.triggers.insert(slice.name(), time) != Some(time)
             && let Some(service) = slice.service_name()
         {
             self.unwritten.entry(service).or_insert(time);

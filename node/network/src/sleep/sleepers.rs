@@ -140,7 +140,7 @@ impl SleeperTracker {
                 let is_sleeper = |name: &ObjectName| self.services.contains_key(name);
                 if !self.services.is_empty() {
                     // A deletion has no labels.
-                    let former = model.service_of_slice(&slice.origin()).cloned();
+                    let former = model.service_of_slice(&slice.name()).cloned();
                     let names = former.into_iter().chain(slice.service_name());
                     self.changed.extend(names.filter(is_sleeper));
                 }

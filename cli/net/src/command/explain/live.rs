@@ -403,8 +403,7 @@ mod tests {
             Some(v1::FlowEnd {
                 ip: Some(ip.to_owned()),
                 port: (port != 0).then_some(port),
-                pod: None,
-                domain: None,
+                ..v1::FlowEnd::default()
             })
         };
         v1::FlowEvent {

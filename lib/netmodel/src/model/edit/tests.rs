@@ -8,7 +8,7 @@ use skep_balancing::{BACKUP, PREFER};
 use skep_codec::from_value;
 
 use super::*;
-use crate::slice::{Origin, Slice};
+use crate::slice::Slice;
 use crate::{Adjustments, Census, Ejection, NodeIdentity, WEIGHTS, ZONE};
 
 /// The Service `web`, with slow start, on node 0 of `nodes` in the zones a and b.
@@ -227,7 +227,7 @@ proptest! {
             let [mut edited, full] = models.each_mut().map(|model| {
                 model.defer(action > 11);
                 match action {
-                    2 => model.remove_slice(&Origin::local("a", &number.to_string())),
+                    2 => model.remove_slice(&ObjectName::new("a", &number.to_string())),
                     3 => model.replace_zone(Some(["a", "b"][usize::from(number % 2)].to_owned())),
                     _ => model.upsert_slice(&slice),
                 }

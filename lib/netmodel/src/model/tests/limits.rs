@@ -105,7 +105,7 @@ fn a_namespace_that_exceeds_its_entries_loses_its_largest_service_until_there_is
     let mut backend = slice("s0-1", "s0", json!([{"addresses": ["10.42.0.7"]}]));
     backend.set_ports([(Some("p1"), None, Some(8080))].into_iter());
     assert_eq!(model.upsert_slice(&backend).problems[0].object.name, "s0");
-    model.remove_slice(&Origin::local("shop", "s0-1"));
+    model.remove_slice(&ObjectName::new("shop", "s0-1"));
     assert_eq!(names(&model), all);
 }
 

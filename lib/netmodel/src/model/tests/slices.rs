@@ -74,7 +74,7 @@ fn an_endpoint_in_two_slices_counts_once_in_its_best_state() {
         text(&outcome),
         ["set shop/web:http TCP at 10.96.0.10:80 node:30080 to [10.42.0.1:8080]"]
     );
-    let outcome = model.remove_slice(&Origin::local("shop", "web-2"));
+    let outcome = model.remove_slice(&ObjectName::new("shop", "web-2"));
     assert_eq!(
         text(&outcome),
         ["set shop/web:http TCP at 10.96.0.10:80 node:30080 to [10.42.0.1:8080 terminating]"]
@@ -98,8 +98,9 @@ fn only_first_addresses_of_ip_slices_are_backends() {
 fn a_slice_of_another_cluster_keeps_its_origin_and_is_never_local() {
     let on_this_node = |address: &str| json!([{"addresses": [address], "nodeName": "here"}]);
     let own = slice("web-1", "web", on_this_node("10.42.0.1"));
-    let mut remote = slice("web-1", "web", on_this_node("10.43.0.1"));
-    remote.cluster = ClusterId(1);
+    let mut remote = slice("web-2", "web", on_this_node("10.43.0.1"));
+    remote.source_cluster = Some("old".into());
+    remote.is_remote = true;
     let clusters = |model: &Model| {
         let backends = &model.specs().last().unwrap().backends;
         Vec::from_iter(backends.iter().map(|backend| backend.cluster))
@@ -109,11 +110,11 @@ fn a_slice_of_another_cluster_keeps_its_origin_and_is_never_local() {
     model.upsert_service(&web());
     model.upsert_slice(&own);
     model.upsert_slice(&remote);
-    assert_eq!(clusters(&model), [ClusterId::LOCAL, ClusterId(1)]);
+    assert_eq!(clusters(&model), [ClusterId::LOCAL, ClusterId::of("old")]);
     assert!(model.local().eq([IpAddr::from([10, 42, 0, 1])]));
 
-    model.remove_slice(&own.origin());
-    assert_eq!(clusters(&model), [ClusterId(1)]);
+    model.remove_slice(&own.name());
+    assert_eq!(clusters(&model), [ClusterId::of("old")]);
 }
 
 #[test]
@@ -226,7 +227,7 @@ fn local_addresses_are_reported_once() {
     );
     assert_eq!(model.local().collect::<Vec<_>>(), [five, six]);
     assert_eq!(
-        local(&model.remove_slice(&Origin::local("shop", "web-1"))),
+        local(&model.remove_slice(&ObjectName::new("shop", "web-1"))),
         [(six, false)],
         "the other is in the second slice"
     );
@@ -272,7 +273,7 @@ proptest! {
         for (service, number, hosts) in steps {
             let name = format!("slice-{number}");
             if hosts.is_empty() {
-                walked.remove_slice(&Origin::local("shop", &name));
+                walked.remove_slice(&ObjectName::new("shop", &name));
                 last.remove(&name);
                 continue;
             }
