@@ -51,6 +51,11 @@ scaleToZero:
   # The custom resources that it may scale besides Deployments and StatefulSets, as RESOURCE.GROUP. Each needs the subresource scale.
   extraResources: []
 
+# For all modes but observe.
+multicluster:
+  # Lets `skep cluster link` import Services. The controller may then write Services and EndpointSlices in all namespaces.
+  enabled: false
+
 # The port for the kubelet's probes and for /metrics, on each node's 127.0.0.1.
 probePort: 10267
 

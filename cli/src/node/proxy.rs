@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, ensure};
 use kube::{Client, Config};
 use skep_noded::{Handover, Mode, StandaloneSettings};
-use skep_server::ScaleToZeroAddon;
+use skep_server::{ChartFeatures, ScaleToZeroAddon};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -34,6 +34,9 @@ pub(super) struct ServiceProxy {
     /// The namespaces in which the chart's controller scales workloads to zero.
     #[arg(long, requires = "controller", value_delimiter = ',', hide = true)]
     scale_to_zero_namespaces: Vec<String>,
+    /// Let the chart's controller import the Services of linked clusters.
+    #[arg(long, requires = "controller", hide = true)]
+    multicluster: bool,
 }
 
 /// Runs a component until SIGINT or SIGTERM.
@@ -79,8 +82,12 @@ async fn run_controller(args: &super::Args, stop: CancellationToken) -> Result<(
         takes_turns: handover(args).is_some(),
         has_policies: matches!(args.only, Some(Mode::Chained | Mode::Network)),
     });
+    let features = ChartFeatures {
+        scale_to_zero,
+        multicluster: args.proxy.multicluster,
+    };
     let Some(handover) = handover(args) else {
-        return skep_server::run_network_controller(client, name, scale_to_zero, stop).await;
+        return skep_server::run_network_controller(client, name, features, stop).await;
     };
 
     let publishing = skep_server::publish_cluster_policy(client.clone());
@@ -92,13 +99,8 @@ async fn run_controller(args: &super::Args, stop: CancellationToken) -> Result<(
         }
         anyhow::Ok(())
     };
-    let scaling = async {
-        match scale_to_zero {
-            Some(options) => skep_server::run_scale_to_zero(client, name, options, stop).await,
-            None => Ok(()),
-        }
-    };
-    tokio::try_join!(claims, scaling).map(drop)
+    let features = skep_server::run_chart_features(client, name, features, stop);
+    tokio::try_join!(claims, features).map(drop)
 }
 
 /// A proxy that takes turns with kube-proxy reports a failed start on its Node, which brings

@@ -14,10 +14,10 @@ use crate::options::Options;
 use crate::{
     admissionpolicy, attachdetach, bootstrap, clusterrole, credential, cronjob, csr, daemonset,
     deployment, devicetaint, disruption, endpoints, endpointslice, ephemeral, garbagecollector,
-    gateway, job, legacytoken, loadbalancer, localvolume, namespace, nodeipam, nodelifecycle,
-    persistentvolume, podautoscaler, podcertificate, podgc, protection, replicaset, resourceclaim,
-    resourcequota, rootca, scaletozero, serviceaccount, servicecidr, statefulset, storagemigration,
-    trustbundle, ttlafterfinished,
+    gateway, job, legacytoken, loadbalancer, localvolume, multicluster, namespace, nodeipam,
+    nodelifecycle, persistentvolume, podautoscaler, podcertificate, podgc, protection, replicaset,
+    resourceclaim, resourcequota, rootca, scaletozero, serviceaccount, servicecidr, statefulset,
+    storagemigration, trustbundle, ttlafterfinished,
 };
 
 /// A controller's task, which runs until it is stopped.
@@ -77,6 +77,7 @@ controllers! {
     NodeRoute, "node-route-controller",
         |context, options| task(cloud::route::run(context.clone(), Cloud::new(&context, options.cloud.clone()?)));
     Gateway, "gateway-controller", |context, options| task(gateway::run(options.ingress.then_some(context)?));
+    MultiCluster, "multicluster-controller", |context, options| task(multicluster::run(context, options.pod_ranges.clone()));
     Namespace, "namespace-controller", |context, _| task(namespace::run(context));
     GarbageCollector, "garbage-collector-controller", |context, _| task(garbagecollector::run(context));
     NodeLifecycle, "node-lifecycle-controller",

@@ -41,6 +41,7 @@ mod job;
 mod legacytoken;
 mod loadbalancer;
 mod localvolume;
+mod multicluster;
 mod namespace;
 mod node;
 mod nodeipam;

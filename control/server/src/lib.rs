@@ -70,7 +70,9 @@ pub use discovery::{ca_hash, ca_hashes};
 pub use kubeconfig::{kubeconfig, write_kubeconfig};
 pub use ledger::{LEDGER_FILE, count_saved_revocations};
 pub use membership::{ServerEntry, has_joined, join, list_servers, remove_server};
-pub use network_controller::{publish_cluster_policy, run_network_controller, run_scale_to_zero};
+pub use network_controller::{
+    ChartFeatures, publish_cluster_policy, run_chart_features, run_network_controller,
+};
 pub use pki::{Identity, Phase, Version};
 pub use rotation::{RotationStatus, advance_rotation, cluster_trust, rotation_status};
 pub use skep_apiserver::{AccessOptions, AuditOptions, ServiceAccountOptions, dns_address};

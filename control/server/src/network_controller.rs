@@ -16,16 +16,32 @@ const LEASE: &str = "skep-network-controller";
 /// Nodes cannot list their inputs while a CRD is missing, so a deleted one is created again.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The optional work of the chart's controller.
+#[derive(Clone, Debug, Default)]
+pub struct ChartFeatures {
+    /// Set if workloads are scaled to zero.
+    pub scale_to_zero: Option<ScaleToZeroAddon>,
+    /// Whether Services are imported from linked clusters.
+    pub multicluster: bool,
+}
+
+impl ChartFeatures {
+    fn controllers(&self) -> Vec<Controller> {
+        let scaling = self.scale_to_zero.as_ref().map(|_| Controller::ScaleToZero);
+        let importing = self.multicluster.then_some(Controller::MultiCluster);
+        scaling.into_iter().chain(importing).collect()
+    }
+}
+
 /// Keeps the network's CRDs in place. While it holds its Lease, it assigns load balancer addresses,
-/// and scales workloads to zero if that is on. Returns when `stop` is cancelled, or the Lease is
-/// lost.
+/// and runs the `features`. Returns when `stop` is cancelled, or the Lease is lost.
 ///
 /// # Errors
 /// The controller has panicked.
 pub async fn run_network_controller(
     client: Client,
     identity: String,
-    scale_to_zero: Option<ScaleToZeroAddon>,
+    features: ChartFeatures,
     stop: CancellationToken,
 ) -> Result<()> {
     let publish = async {
@@ -40,34 +56,34 @@ pub async fn run_network_controller(
             tokio::time::sleep(PUBLISH_INTERVAL).await;
         }
     };
-    let mut enabled = vec![Controller::ServiceLb];
-    enabled.extend(scale_to_zero.as_ref().map(|_| Controller::ScaleToZero));
+    let mut enabled = features.controllers();
+    enabled.push(Controller::ServiceLb);
     tokio::select! {
         never = publish => never,
-        led = lead(&client, identity, &enabled, scale_to_zero, &stop) => led,
+        led = lead(&client, identity, &enabled, features.scale_to_zero, &stop) => led,
     }
 }
 
-/// Scales workloads to zero whenever it holds the controller's Lease, until `stop`. It is for the
-/// modes whose controller has other work that must go on without the Lease.
+/// Runs the `features`, if there are any, whenever it holds the controller's Lease, until `stop`.
+/// It is for the modes whose controller has other work that must go on without the Lease.
 ///
 /// # Errors
 /// The controller has panicked.
-pub async fn run_scale_to_zero(
+pub async fn run_chart_features(
     client: Client,
     identity: String,
-    options: ScaleToZeroAddon,
+    features: ChartFeatures,
     stop: CancellationToken,
 ) -> Result<()> {
-    while !stop.is_cancelled() {
+    let enabled = features.controllers();
+    while !enabled.is_empty() && !stop.is_cancelled() {
         let term = stop.child_token();
         let _ends = term.clone().drop_guard();
-        let enabled = [Controller::ScaleToZero];
         lead(
             &client,
             identity.clone(),
             &enabled,
-            Some(options.clone()),
+            features.scale_to_zero.clone(),
             &term,
         )
         .await?;

@@ -1,9 +1,10 @@
 {{- $network := eq .Values.mode "network" }}
 {{- $sleeping := include "skep.sleepingNamespaces" . }}
+{{- $multicluster := and (.Values.multicluster).enabled (ne .Values.mode "observe") }}
 {{- /* After an upgrade to the mode observe, nodes may still have to return to kube-proxy. */}}
 {{- if or (ne .Values.mode "observe") .Release.IsUpgrade }}
 # In the mode network, creates the CRDs, and assigns the addresses of LoadBalancerIPPools. Otherwise, returns the nodes whose daemon is
-# away to kube-proxy. In the mode chained, it also creates the CRD of ClusterNetworkPolicy. It scales to zero in all three.
+# away to kube-proxy. In the mode chained, it also creates the CRD of ClusterNetworkPolicy. In all three, it scales to zero and imports Services.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -69,6 +70,9 @@ spec:
             {{- with $sleeping }}
             - --scale-to-zero-namespaces={{ . }}
             {{- end }}
+            {{- if $multicluster }}
+            - --multicluster
+            {{- end }}
           env:
             - name: POD_NAME
               valueFrom:
@@ -131,11 +135,23 @@ rules:
     resourceNames: [clusternetworkpolicies.policy.networking.k8s.io, nodenetworkpolicies.skep.io]
     verbs: [get, patch]
   {{- end }}
-  {{- if or $network $sleeping }}
+  {{- if or $network $sleeping $multicluster }}
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     resourceNames: [skep-network-controller]
     verbs: [get, list, watch, update]
+  {{- end }}
+  {{- if $multicluster }}
+  - {apiGroups: [""], resources: [namespaces, nodes], verbs: [list, watch]}
+  - {apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: [skep-clusterset], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [services], verbs: [list, watch, create, update, delete]}
+  - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch, create, update, delete]}
+  - {apiGroups: [multicluster.x-k8s.io], resources: [serviceimports], verbs: [list, watch, create, update, delete]}
+  - {apiGroups: [multicluster.x-k8s.io], resources: [serviceexports], verbs: [list, watch]}
+  - {apiGroups: [multicluster.x-k8s.io], resources: [serviceexports/status, serviceimports/status], verbs: [update]}
+  - {apiGroups: [skep.io], resources: [clusterlinks], verbs: [list, watch]}
+  - {apiGroups: [skep.io], resources: [clusterlinks/status], verbs: [update]}
   {{- end }}
   {{- if $sleeping }}
   - {apiGroups: [""], resources: [services, pods, nodes], verbs: [list, watch]}
@@ -163,7 +179,7 @@ subjects:
     name: skep-network-controller
     namespace: {{ .Release.Namespace }}
 {{- end }}
-{{- if or $network $sleeping }}
+{{- if or $network $sleeping $multicluster }}
 ---
 # In the chart, so that the controller may create no Lease, and none is left behind.
 apiVersion: coordination.k8s.io/v1

@@ -116,6 +116,11 @@ impl<K: Watchable> Informer<K> {
             .await;
     }
 
+    /// Whether the first list is complete.
+    pub fn is_synced(&self) -> bool {
+        *self.shared.synced.borrow()
+    }
+
     /// Stores the response to a write of this process before the watch delivers it.
     pub fn record(&self, mut written: K) {
         written.meta_mut().managed_fields = None;
@@ -130,7 +135,7 @@ impl<K: Watchable> Informer<K> {
     }
 
     /// Updates the cache from a watch until the watch ends.
-    pub(crate) async fn run(&self, watch: impl Stream<Item = WatchEvent> + Send) {
+    pub async fn run(&self, watch: impl Stream<Item = WatchEvent> + Send) {
         let mut watch = pin!(watch);
         while let Some(event) = watch.next().await {
             match event {

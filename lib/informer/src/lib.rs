@@ -45,7 +45,9 @@ pub use index::Index;
 pub use informer::{Informer, Watchable};
 pub use informers::Informers;
 pub use lenient::Lenient;
-pub use list_watch::{ListWatch, RawObject, Representation, WatchEvent, list_and_watch};
+pub use list_watch::{
+    ListWatch, RawObject, Representation, WatchEvent, list_and_watch, list_and_watch_within,
+};
 pub use names::follow_names;
 pub use recorder::{EventType, Recorder, reference};
 pub use shared_watch::{Events, Feed, SharedWatch, watch};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::Stream;
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Limited};
 use kube::Client;
 use kube::client::Body;
 use kube::core::Status;
@@ -47,6 +47,11 @@ pub struct RawObject {
 }
 
 impl RawObject {
+    /// The bytes of its JSON.
+    pub fn size(&self) -> usize {
+        self.json.object.len()
+    }
+
     /// Decodes the object without its managed fields. No controller reads them, and they are a
     /// third of its size.
     ///
@@ -116,6 +121,10 @@ enum WatchError {
     Refused { code: u16, why: String },
     #[error("the watch sent an invalid event")]
     Malformed(#[from] serde_json::Error),
+    #[error("cannot read the response")]
+    Body(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("the watch sent an event of more than {0} bytes")]
+    TooLong(usize),
     #[error("the watch timed out")]
     Silent,
     #[error("the watch ended without an event")]
@@ -182,6 +191,16 @@ impl Representation {
 /// The watch streams the initial list (KEP-3157). For servers that reject this, such as older ones
 /// and many extension API servers, it falls back to a paginated list.
 pub fn list_and_watch(client: Client, watch: ListWatch) -> impl Stream<Item = WatchEvent> + Send {
+    list_and_watch_within(client, watch, usize::MAX)
+}
+
+/// As [`list_and_watch`], for a server that is not trusted. An event or a page of more than
+/// `len_max` bytes fails the request.
+pub fn list_and_watch_within(
+    client: Client,
+    watch: ListWatch,
+    len_max: usize,
+) -> impl Stream<Item = WatchEvent> + Send {
     async_stream::stream! {
         // The version to continue from; none until the list is complete.
         let mut version = None::<String>;
@@ -193,7 +212,7 @@ pub fn list_and_watch(client: Client, watch: ListWatch) -> impl Stream<Item = Wa
                 yield WatchEvent::Init;
                 let mut token = String::new();
                 while version.is_none() && broken.is_none() {
-                    match page(&client, &watch, &token).await {
+                    match page(&client, &watch, &token, len_max).await {
                         Ok((objects, ListMeta { resource_version, next })) => {
                             for object in objects {
                                 yield WatchEvent::Apply(object);
@@ -210,7 +229,7 @@ pub fn list_and_watch(client: Client, watch: ListWatch) -> impl Stream<Item = Wa
             }
             let opened = match broken.take() {
                 Some(error) => Err(error),
-                None => open(&client, &watch, version.as_deref()).await,
+                None => open(&client, &watch, version.as_deref(), len_max).await,
             };
             match opened {
                 Err(error) => broken = Some(error),
@@ -218,7 +237,7 @@ pub fn list_and_watch(client: Client, watch: ListWatch) -> impl Stream<Item = Wa
                     if version.is_none() {
                         yield WatchEvent::Init;
                     }
-                    let mut lines = Lines { body, rest: BytesMut::new() };
+                    let mut lines = Lines { body, rest: BytesMut::new(), len_max };
                     let mut heard = false;
                     loop {
                         let parsed = match lines.next().await {
@@ -278,6 +297,7 @@ async fn open(
     client: &Client,
     watch: &ListWatch,
     version: Option<&str>,
+    len_max: usize,
 ) -> Result<Body, WatchError> {
     let ListWatch {
         path,
@@ -296,7 +316,7 @@ async fn open(
     let uri = format!(
         "{path}?watch=true&allowWatchBookmarks=true&timeoutSeconds={LASTS_SECONDS}&{begin}{select}"
     );
-    get(client, uri, representation.accept(false)).await
+    get(client, uri, representation.accept(false), len_max).await
 }
 
 /// A page of the list. `token` is empty for the first one.
@@ -304,6 +324,7 @@ async fn page(
     client: &Client,
     watch: &ListWatch,
     token: &str,
+    len_max: usize,
 ) -> Result<(Vec<RawObject>, ListMeta), WatchError> {
     let ListWatch {
         path,
@@ -319,10 +340,8 @@ async fn page(
             );
         }
     }
-    let body = get(client, uri, representation.accept(true))
-        .await?
-        .collect_bytes()
-        .await?;
+    let body = get(client, uri, representation.accept(true), len_max).await?;
+    let body = collect(body, len_max).await?;
     let List { metadata, items } = serde_json::from_slice(&body)?;
     // Copied, so that an object does not keep the page in memory.
     let object =
@@ -335,7 +354,12 @@ async fn page(
     Ok((objects, metadata))
 }
 
-async fn get(client: &Client, uri: String, accept: &str) -> Result<Body, WatchError> {
+async fn get(
+    client: &Client,
+    uri: String,
+    accept: &str,
+    len_max: usize,
+) -> Result<Body, WatchError> {
     let request = http::Request::get(uri)
         .header(http::header::ACCEPT, accept)
         .body(Body::empty());
@@ -346,12 +370,17 @@ async fn get(client: &Client, uri: String, accept: &str) -> Result<Body, WatchEr
         return Ok(answer.into_body());
     }
     let code = answer.status().as_u16();
-    let why = answer.into_body().collect_bytes().await?;
+    let why = collect(answer.into_body(), len_max).await?;
     let status = skep_codec::from_slice::<Status>(&why).ok();
     Err(refused(
         code,
         status.map_or_else(|| code.to_string(), |status| status.message),
     ))
+}
+
+async fn collect(body: Body, len_max: usize) -> Result<Bytes, WatchError> {
+    let collected = Limited::new(body, len_max).collect().await;
+    Ok(collected.map_err(WatchError::Body)?.to_bytes())
 }
 
 fn refused(code: u16, why: String) -> WatchError {
@@ -365,6 +394,7 @@ fn refused(code: u16, why: String) -> WatchError {
 struct Lines<B> {
     body: B,
     rest: BytesMut,
+    len_max: usize,
 }
 
 impl<B: http_body::Body<Data = Bytes, Error = kube::Error> + Unpin> Lines<B> {
@@ -379,6 +409,9 @@ impl<B: http_body::Body<Data = Bytes, Error = kube::Error> + Unpin> Lines<B> {
                 )));
             }
             searched = self.rest.len();
+            if searched > self.len_max {
+                return Err(WatchError::TooLong(self.len_max));
+            }
             let frame = tokio::time::timeout(SILENCE_MAX, self.body.frame())
                 .await
                 .map_err(|_| WatchError::Silent)?;
@@ -386,7 +419,9 @@ impl<B: http_body::Body<Data = Bytes, Error = kube::Error> + Unpin> Lines<B> {
             let Ok(data) = frame?.into_data() else {
                 continue;
             };
+            // A frame keeps its whole read buffer in memory, whose size the server can choose.
             if self.rest.is_empty()
+                && self.len_max == usize::MAX
                 && let Some((b'\n', line)) = data.split_last()
                 && !line.contains(&b'\n')
             {
@@ -627,6 +662,7 @@ pub(crate) mod tests {
             .map(|data| Ok(http_body::Frame::data(data)));
         let body = http_body_util::StreamBody::new(futures::stream::iter(frames));
         let mut lines = Lines {
+            len_max: usize::MAX,
             body,
             rest: BytesMut::new(),
         };

@@ -35,6 +35,8 @@ pub enum Owner {
     Node,
     /// A user, a node, a join token, or the service accounts of one namespace.
     Credential,
+    /// A linked cluster.
+    Cluster,
     /// A client's IPv4 address or IPv6 /64.
     Source,
 }

@@ -51,6 +51,13 @@ shares! {
     }
 
     "Servers" {
+        /// Imported Services and endpoints, up to the quota of each ClusterLink. Further ones are
+        /// skipped with an Event.
+        IMPORTS by Cluster in "control/controllers/src/multicluster/quota.rs": Custom {
+            test: "imported_services_keep_their_room",
+            maps: &[],
+        }
+
         /// Connections that have not authenticated, at any port. The source that has the most loses
         /// its oldest.
         ANONYMOUS_CONNECTIONS by Source in "lib/https/src/pool.rs": Custom {

@@ -33,6 +33,7 @@ const fn owner(owner: Owner) -> &'static str {
         Owner::Service => "Service",
         Owner::Node => "node",
         Owner::Credential => "credential",
+        Owner::Cluster => "linked cluster",
         Owner::Source => "source",
     }
 }

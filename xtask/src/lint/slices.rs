@@ -19,6 +19,7 @@ const ALLOWED: &[&str] = &[
     "control/controllers/src/gateway/caches.rs",
     "control/controllers/src/gateway/exposure.rs",
     "control/controllers/src/gateway/write.rs",
+    "control/controllers/src/multicluster/",
     "control/registry/",
     "control/schema/src/facts.rs",
     "lib/codec/src/kinds.rs",

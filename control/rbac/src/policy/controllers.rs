@@ -74,6 +74,21 @@ pub(super) fn roles() -> Vec<ClusterRole> {
         rule(&["create", "delete", "update"], &[RBAC], &["rolebindings"]),
         named(&["bind"], RBAC, "clusterroles", &["skep:ingress-proxy"]),
     ]);
+    // Linked clusters (ADR 425).
+    let multicluster = &["multicluster.x-k8s.io"];
+    all.extend([
+        rule(
+            &["create", "delete", "update"],
+            multicluster,
+            &["serviceimports"],
+        ),
+        rule(
+            &["update"],
+            multicluster,
+            &["serviceexports/status", "serviceimports/status"],
+        ),
+        rule(&["update"], &["skep.io"], &["clusterlinks/status"]),
+    ]);
     roles.push(role(ALL, all));
     roles
 }
