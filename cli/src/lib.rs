@@ -83,6 +83,8 @@ enum Verb {
     Store(store::Args),
     /// Inspect the network of the cluster or of one node, and find out why a connection fails.
     Net(skep_net::NetArgs),
+    /// Link clusters, so that a Service can have backends in several.
+    Cluster(skep_net::ClusterArgs),
     /// Check Ingresses before they are moved to Skep.
     Ingress(ingress::Args),
     /// Print the logs of many pods, merged by timestamp.
@@ -164,6 +166,7 @@ fn run(verb: Verb) -> anyhow::Result<ExitCode> {
         Verb::Kubeconfig(args) => certificate::run_kubeconfig(&args),
         Verb::Store(args) => store::run(args),
         Verb::Net(args) => skep_net::run(args, Some(maps::open)),
+        Verb::Cluster(args) => skep_net::run_cluster(&args),
         // One write, because the client shows only the first.
         Verb::DialStdio { socket } => dial::run(&socket).or_else(|error| {
             std::io::Write::write_all(&mut std::io::stderr(), format!("{error:#}\n").as_bytes())?;

@@ -8,6 +8,7 @@
 //! | module | holds |
 //! |---|---|
 //! | `plugin`, `completion` | the names under which kubectl runs a binary; candidates for shells |
+//! | `cluster` | `skep cluster`, with the entry [`run_cluster`] |
 //! | `command_line` | the global flags, the list of commands, and the dispatch to one of them |
 //! | `command` | one module for each command, with its arguments |
 //! | `query` | the choice of nodes and rows; asking many nodes at once |
@@ -22,6 +23,7 @@
 #[macro_use(println)]
 extern crate anstream;
 
+mod cluster;
 mod command;
 mod command_line;
 pub mod completion;
@@ -32,6 +34,7 @@ mod query;
 mod table;
 mod transport;
 
+pub use self::cluster::{ClusterArgs, run_cluster};
 pub use self::command::preview::read as read_objects;
 pub use self::command_line::{NetArgs, run};
 pub use self::name::is_service;

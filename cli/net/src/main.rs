@@ -1,9 +1,9 @@
-//! `kubectl skep`: the command `skep net` alone, for machines that run no node.
+//! `kubectl skep`: the commands `skep net` and `skep cluster`, for machines that run no node.
 
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
-use skep_net::{NetArgs, completion, plugin};
+use skep_net::{ClusterArgs, NetArgs, completion, plugin};
 
 /// Inspect the network of a cluster that runs Skep.
 #[derive(Parser)]
@@ -16,7 +16,9 @@ struct Args {
 #[derive(Subcommand)]
 enum Verb {
     /// Inspect the network of the cluster or of one node, and find out why a connection fails.
-    Net(NetArgs),
+    Net(Box<NetArgs>),
+    /// Link clusters, so that a Service can have backends in several.
+    Cluster(Box<ClusterArgs>),
 }
 
 fn main() -> ExitCode {
@@ -28,8 +30,11 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    let Verb::Net(args) = Args::parse_from(words).verb;
-    skep_net::run(args, None).unwrap_or_else(|error| {
+    let outcome = match Args::parse_from(words).verb {
+        Verb::Net(args) => skep_net::run(*args, None),
+        Verb::Cluster(args) => skep_net::run_cluster(&args),
+    };
+    outcome.unwrap_or_else(|error| {
         eprintln!("skep: {}", skep_net::describe(&error));
         ExitCode::FAILURE
     })

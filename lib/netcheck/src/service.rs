@@ -1,6 +1,7 @@
 //! The checks of Services.
 
 mod backup;
+mod linked;
 mod port_ranges;
 mod ports;
 mod readiness;
@@ -61,6 +62,7 @@ pub(crate) fn check_all<'a>(index: &mut Index<'a>) -> Exposed<'a> {
                     &mut exposed,
                 ),
             };
+            linked::check(index, service, &mut problems);
             problems.extend(port_ranges::invalid(service));
             problems.extend(port_ranges::hides_clients(service));
             problems.extend(backup::check(index, service));

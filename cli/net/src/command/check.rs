@@ -34,9 +34,10 @@ const DIAGNOSED_SERVICES_MAX: usize = 4;
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The findings that do not explain why a Service has no backend.
-const UNRELATED_TO_BACKENDS: [&str; 7] = [
+const UNRELATED_TO_BACKENDS: [&str; 8] = [
     "EmptyConnectionsNotAnswered",
     "IgnoredSourcesHidden",
+    "LinkedBackends",
     "MeshCannotWake",
     "NoLoadBalancerAddress",
     "ReadinessUnknown",

@@ -3,7 +3,7 @@
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use kube::Client;
 use super::object::Object;
 use crate::name::is_name;
 use crate::output::merge::{Merged, Merger, Row};
-use crate::output::printer::Printer;
+use crate::output::printer::{Format, Printer};
 use crate::output::text::{Text, printable};
 use crate::transport::chart::Chart;
 use crate::transport::maps::OpenMaps;
@@ -123,6 +123,18 @@ impl Context {
             names_node,
             missing: RefCell::default(),
         }
+    }
+
+    /// For all nodes of the cluster with a context, whatever runs on this machine.
+    pub(crate) fn of_cluster(kubeconfig: Option<&Path>, context: Option<&str>) -> Self {
+        let place = Place {
+            cluster: true,
+            all_namespaces: true,
+            kubeconfig: kubeconfig.map(Path::to_owned),
+            context: context.map(str::to_owned),
+            ..Place::default()
+        };
+        Self::new(place, Printer::new_plain(Format::Table))
     }
 
     /// Reads the index of `--from`, whose nodes then stand in for the cluster.

@@ -207,7 +207,7 @@ pub(crate) fn own_addresses(pod: &Pod) -> impl Iterator<Item = String> {
         .map(|it| it.ip.clone())
 }
 
-pub(super) fn full_name(object: &impl ResourceExt) -> String {
+pub(crate) fn full_name(object: &impl ResourceExt) -> String {
     format!(
         "{}/{}",
         object.namespace().unwrap_or_default(),

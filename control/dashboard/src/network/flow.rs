@@ -38,6 +38,8 @@ pub(crate) struct End {
     port: Option<u16>,
     /// `namespace/name`.
     pod: Option<String>,
+    /// The linked cluster of a backend.
+    cluster: Option<String>,
 }
 
 /// A row of `/skep/net/traffic?by=pair`.
@@ -106,9 +108,11 @@ impl Flow {
                 .map(str::to_owned)
         };
         // A Service without backends has no pod at its end.
-        let destination = name(self.destination.as_ref()?).map(|name| match name == OUTSIDE {
-            true => service().unwrap_or(name),
-            false => name,
+        let end = self.destination.as_ref()?;
+        let destination = name(end).map(|name| match (name == OUTSIDE, &end.cluster) {
+            (true, Some(cluster)) => format!("{} in {cluster}", service().unwrap_or(name)),
+            (true, None) => service().unwrap_or(name),
+            (false, _) => name,
         });
         Some((name(self.source.as_ref()?)?, destination?))
             .filter(|(from, to)| from != OUTSIDE || to != OUTSIDE)
@@ -152,5 +156,7 @@ pub(super) mod tests {
         let mut nobody = flow("a/x", "10.96.0.9", "refused");
         nobody.service = Some("a/empty:http".to_owned());
         assert_eq!(nobody.ends(&nodes()).unwrap().1, "a/empty");
+        nobody.destination.as_mut().unwrap().cluster = Some("old".to_owned());
+        assert_eq!(nobody.ends(&nodes()).unwrap().1, "a/empty in old");
     }
 }

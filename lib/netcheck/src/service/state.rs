@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use skep_balancing::sleep::Phase;
+use skep_balancing::{Clusters, derived_name};
 use skep_netmodel::slice::{AddressType, Conditions, Slice};
 
 use super::sleep;
@@ -55,7 +56,15 @@ impl Cluster {
         let states = self.services.iter().map(|service| {
             let namespace = service.metadata.namespace.as_str();
             let name = service.metadata.name.as_str();
-            let mut slices = slices.remove(&(namespace, name)).unwrap_or_default();
+            let of = |name: &str| slices.get(&(namespace, name)).cloned().unwrap_or_default();
+            let mut slices = of(name);
+            if matches!(Clusters::parse(&service.metadata.annotations), Ok(Some(_))) {
+                slices.extend(
+                    of(&derived_name(name))
+                        .into_iter()
+                        .filter(|it| it.is_remote),
+                );
+            }
             // Pods that lack a named target port are in a slice without ports, and get no traffic.
             slices.retain(|slice| service.is_headless() || slice.ports().next().is_some());
             let state = ServiceState {

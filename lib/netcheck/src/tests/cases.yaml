@@ -71,6 +71,16 @@ healthy:
       spec: {type: LoadBalancer, loadBalancerSourceRanges: [198.51.100.0/24, "2001:db8:1::/48"]}
       status: &dual {loadBalancer: {ingress: [{ip: 192.0.2.8}, {ip: "2001:db8::8"}]}}
   backed: {Service: {metadata: &backed {annotations: {service.skep.io/backup: public}}}}
+  linked:
+    Pod: null
+    Service: {metadata: {annotations: {service.skep.io/clusters: "local=0,old=1"}}}
+    EndpointSlice: &imported
+      metadata:
+        labels:
+          kubernetes.io/service-name: NAME-clusterset
+          endpointslice.kubernetes.io/managed-by: multicluster-controller.skep.io
+          multicluster.kubernetes.io/source-cluster: old
+          network.skep.io/remote: "true"
   nightly: {Pod: null, CronJob: {}, NetworkPolicy: {}}
   recreating: {Pod: {metadata: {deletionTimestamp: &recent "2026-01-01T11:59:55Z"}}, Deployment: {}}
   starting: {Pod: {status: {conditions: [], containerStatuses: [{name: main, state: {running: {startedAt: *recent}}}]}}}
@@ -219,6 +229,29 @@ mistakes:
   target: {Service: {spec: {ports: [{port: 80}]}}, expect: {Warning Service TargetPortNotDeclared: set targetPort to 8080}}
   udp: {Service: {spec: {ports: [{port: 8080, protocol: UDP}]}}, expect: {Warning Service ProtocolMismatch: set protocol to TCP}}
   family: {Service: {spec: {ipFamilies: [IPv6]}}, expect: {Error Service IPFamilyMismatch: IPv6}}
+  linked-typo:
+    Pod: null
+    Service: {metadata: {annotations: {service.skep.io/clusters: "olf=1"}}}
+    EndpointSlice: *imported
+    expect: {Warning Service LinkedClusterUnused: imported from olf}
+  linked-port:
+    Pod: null
+    Service: {metadata: {annotations: {service.skep.io/clusters: all}}, spec: {ports: [{name: web, port: 80}]}}
+    EndpointSlice: *imported
+    expect: {Warning Service LinkedClusterUnused: no linked cluster has the port}
+  linked-nothing:
+    Service: {metadata: {annotations: {service.skep.io/clusters: backup}}}
+    expect: {Warning Service LinkedClusterUnused: export linked-nothing there}
+  linked-policy:
+    Pod: null
+    Service: {metadata: {annotations: {service.skep.io/clusters: all}}, spec: {internalTrafficPolicy: Local}}
+    EndpointSlice: *imported
+    expect: {Warning Service LinkedClusterUnused: internalTrafficPolicy}
+  web-clusterset:
+    Pod: null
+    EndpointSlice: null
+    Service: {metadata: {labels: {multicluster.kubernetes.io/service-name: web}}, spec: {selector: null}}
+    expect: {Error Service NoEndpoints: no cluster that exports web}
   backup-name:
     Service: {metadata: {annotations: {service.skep.io/backup: absent}}}
     expect: {Warning Service BackupUnusable: create it}

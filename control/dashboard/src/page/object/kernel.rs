@@ -38,6 +38,8 @@ struct Backend {
     /// Why it is ejected.
     reason: String,
     tier: String,
+    /// The linked cluster that has it.
+    cluster: String,
     weight: u32,
     /// Its open TCP connections.
     open: Option<u32>,
@@ -185,6 +187,7 @@ fn rows(node: &str, report: &Result<Report, ApiError>) -> Html {
                     }
                     @for backend in &entry.backends { div {
                         (backend.address) ":" (backend.port)
+                        @if !backend.cluster.is_empty() { " in cluster " (backend.cluster) }
                         @if backend.state != "active" { " " (backend.state) }
                         @if !backend.reason.is_empty() { " (" (backend.reason) ")" }
                         @if !backend.tier.is_empty() { ", tier " (backend.tier) }
