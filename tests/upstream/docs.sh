@@ -13,12 +13,12 @@ load() {
     loads+=($!)
 }
 
-# docs HEADING [NUMBER]: runs a code block of a section.
+# docs HEADING [NUMBER]: runs a code block of a section of the page `guide`.
 docs() {
     local block
     block=$(awk -v heading="$1" -v number="${2:-1}" '
         /^```$/ { inside = 0 } inside { print } /^#+ / && !inside { section = $0 ~ "^#+ " heading }
-        /^```sh$/ && section { inside = ++count == number }' docs/getting-started/existing-clusters.md)
+        /^```sh$/ && section { inside = ++count == number }' "${guide:-docs/getting-started/existing-clusters.md}")
     echo "$(date +%T) == $*"
     eval "${block:?no such block}"
 }

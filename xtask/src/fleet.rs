@@ -23,6 +23,7 @@ Examples:
   ./x cluster down
   ./x cluster up --servers 3               # three control planes; see `skep server list`
   ./x cluster up --upstream                # upstream's binaries, to try the chart in
+  ./x cluster --name b up --site 1 && ./x cluster link b
 
 Nodes are named NAME-1, NAME-2, …; commands also accept just the number.";
 
@@ -47,6 +48,14 @@ enum Verb {
     Cut { a: String, b: String },
     /// Remove all partitions.
     Heal,
+    /// Connect the network to another cluster's, and run `skep cluster link` for all namespaces.
+    Link {
+        /// A cluster of another --site, or of upstream's binaries.
+        peer: String,
+        /// Use the tunnel instead of routes to pods. Both need --routing vxlan.
+        #[arg(long)]
+        tunnel: bool,
+    },
     /// Print the path of the admin kubeconfig.
     Kubeconfig,
     /// Run a command in a node's namespace and cgroup.
@@ -68,7 +77,7 @@ enum Verb {
 struct Up {
     /// Run upstream's etcd, control plane, kubelet, kube-proxy and CoreDNS instead of Skep. The
     /// nodes have Skep's image. Needs micromamba.
-    #[arg(long, conflicts_with_all = ["servers", "family", "routing", "listen", "server_args", "node_args"])]
+    #[arg(long, conflicts_with_all = ["servers", "family", "routing", "site", "listen", "server_args", "node_args"])]
     upstream: bool,
     #[command(flatten)]
     of_upstream: upstream::Options,
@@ -86,6 +95,9 @@ struct Up {
     /// The routing mode, as for `skep node --routing`.
     #[arg(long, default_value = "native")]
     routing: String,
+    /// 0 to 9. Clusters at different sites have distinct addresses, and can be linked.
+    #[arg(long, default_value_t = 0)]
+    site: u8,
     /// The API server address for local kubectl. Port 0 selects a free one.
     #[arg(long, default_value = "127.0.0.1:0")]
     listen: SocketAddr,
@@ -119,6 +131,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             Verb::Exec { node, words } => {
                 exec(upstream::script(name, "exec")?.arg(node).args(words))
             }
+            Verb::Link { peer, tunnel } => link([name, peer], *tunnel),
             Verb::Cut { .. } | Verb::Heal => bail!("a cluster with --upstream has no partitions"),
             Verb::Kubeconfig => {
                 println!("{}", kubeconfig(name).display());
@@ -126,16 +139,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             }
         };
     }
-    let open = || {
-        Fleet::open(
-            name,
-            &Artifacts {
-                skep: build::skep(Profile::Dev),
-                kubectl: kubectl::path()?,
-                images: Vec::new(),
-            },
-        )
-    };
+    let open = || Fleet::open(name, &binaries()?);
     match &args.verb {
         Verb::Up(up) => start(name, up)?,
         Verb::Down => fleet::remove(name, &build::skep(Profile::Dev))?,
@@ -148,6 +152,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             fleet.cut(&fleet.find(a)?, &fleet.find(b)?)?;
         }
         Verb::Heal => open()?.heal()?,
+        Verb::Link { peer, tunnel } => return link([name, peer], *tunnel),
         Verb::LoadImage { file } => open()?.load_image(file)?,
         Verb::Exec { node, words } => {
             let fleet = open()?;
@@ -156,6 +161,23 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The artifacts for a cluster that runs already.
+fn binaries() -> Result<Artifacts> {
+    Ok(Artifacts {
+        skep: build::skep(Profile::Dev),
+        kubectl: kubectl::path()?,
+        images: Vec::new(),
+    })
+}
+
+fn link(clusters: [&str; 2], tunnel: bool) -> Result<ExitCode> {
+    let artifacts = binaries()?;
+    fleet::connect(&artifacts, clusters, !tunnel)?;
+    let path = if tunnel { "tunnel" } else { "routed" };
+    let mut link = fleet::cluster_command(&artifacts, "link", clusters)?;
+    exec(link.args(["--namespaces", "*", "--path", path]))
 }
 
 fn start(name: &str, up: &Up) -> Result<()> {
@@ -180,6 +202,7 @@ fn start(name: &str, up: &Up) -> Result<()> {
         servers: up.servers,
         nodes: up.nodes,
         family: up.family,
+        site: up.site,
         listen: up.listen,
         server_args: up.server_args.clone(),
         node_args,

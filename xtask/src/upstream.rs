@@ -5,6 +5,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use skep_testkit::cluster::state_dir;
+use skep_testkit::fleet;
 
 use crate::build::{self, Profile};
 use crate::compare::{COREDNS, KUBERNETES};
@@ -88,7 +89,25 @@ pub(crate) fn test_chart() -> Result<()> {
         shell::run(command(file, Some(tools::HELM.directory()?))?.arg(NAME))?;
         shell::run(&mut script(NAME, "down")?)?;
     }
+    test_multicluster(NAME)?;
     test_ipvs()
+}
+
+/// Moves a Service between upstream's binaries and a cluster of Skep.
+fn test_multicluster(old: &str) -> Result<()> {
+    const NEW: &str = "new";
+    let options = Options {
+        cni: "vxlan".to_owned(),
+        kube_proxy: "iptables".to_owned(),
+    };
+    start(old, 2, &options, Profile::Dev)?;
+    let artifacts = crate::cluster::artifacts(Profile::Dev)?;
+    let _new = fleet::Fleet::start(NEW, &artifacts, fleet::Options::default())?;
+    fleet::connect(&artifacts, [NEW, old], true)?;
+
+    let helm = Some(tools::HELM.directory()?);
+    shell::run(command("multicluster.sh", helm)?.args([old, NEW]))?;
+    shell::run(&mut script(old, "down")?)
 }
 
 /// Takes over from IPVS on booted kernels, because the host's may lack it.

@@ -5,6 +5,7 @@
 //! The cluster runs in the background. It records its processes on disk, so that another process
 //! can open it by name ([`Fleet::open`]) and remove it ([`remove`]).
 
+mod peering;
 mod record;
 mod switch;
 
@@ -22,12 +23,14 @@ use crate::background::{self, BackgroundProcess};
 use crate::cluster::{self, Artifacts, kubeconfig, read, state_dir};
 use crate::{Disk, Netns, Process, wait_until};
 
+pub use self::peering::{PEER_INTERFACE, cluster_command, connect};
 pub use self::record::{Family, Options, SERVER};
 use self::record::{Record, netns_name, rack_netns_name};
 use self::switch::Switch;
 
 const API_PORT: u16 = 6443;
 const NODES_MAX: u8 = 99;
+const SITE_MAX: u8 = 9;
 const READY_WITHIN: Duration = Duration::from_secs(120);
 const STOP_WITHIN: Duration = Duration::from_secs(60);
 const IMAGES_NAMESPACE: &str = "k8s.io";
@@ -63,6 +66,10 @@ impl Fleet {
         ensure!(
             (1..=NODES_MAX).contains(&options.servers),
             "servers: 1 to {NODES_MAX}"
+        );
+        ensure!(
+            options.site <= SITE_MAX && !(options.racks && options.site > 0),
+            "site: 0 to {SITE_MAX}, and 0 with racks"
         );
         remove(name, &artifacts.skep)?;
         let record = Record {

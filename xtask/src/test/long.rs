@@ -22,7 +22,7 @@ const END_TO_END: [&str; 7] = [
     "test(/^(clock|clouds|conntrack|http_proxy)::/) | test(/^policy_preview::a_(node_)?policy/) | test(dns::every_pod) \
      | test(ingress::auth_urls_reach) | test(catalog::each_fault)",
     // These need another network.
-    "test(/^(balancing::(tiers|weights)|paths::)/) \
+    "test(/^(balancing::(tiers|weights)|multicluster::|paths::)/) \
      | test(/^fleet::(pods_reach_each_other_through|a_cluster_of_ipv6)/)",
 ];
 

@@ -68,6 +68,9 @@ pub struct Options {
     /// its router has the address that ends in 254. The routers are on the bridge, and have routes
     /// to all hosts but to no pods.
     pub racks: bool,
+    /// Clusters at different sites can be [connected](super::connect). Site S > 0 has its hosts in
+    /// 198.18.(100+S).0/24, and its pods in 10.(42+S).0.0/16. It has no racks.
+    pub site: u8,
     /// The prefix length of the IPv4 range for cluster IPs. The IPv6 range has the same size.
     pub service_prefix_len: u8,
     /// The prefix length of the IPv6 range for all pods.
@@ -77,9 +80,14 @@ pub struct Options {
 impl Options {
     pub(super) fn cluster_cidr(&self) -> String {
         self.family.join(
-            "10.42.0.0/16",
-            format!("fd00:42::/{}", self.pod_prefix_len_v6),
+            format!("10.{}.0.0/16", 42 + self.site),
+            format!("fd00:{}::/{}", 42 + self.site, self.pod_prefix_len_v6),
         )
+    }
+
+    /// The subnet of the bridge.
+    pub(super) fn subnet(&self) -> u8 {
+        if self.site == 0 { 0 } else { 100 + self.site }
     }
 
     pub(super) fn service_cidr(&self) -> String {
@@ -103,6 +111,7 @@ impl Default for Options {
             disk_mib: None,
             has_clocks: false,
             racks: false,
+            site: 0,
             service_prefix_len: 16,
             pod_prefix_len_v6: 48,
         }
@@ -207,12 +216,12 @@ impl Record {
         if self.options.racks {
             subnet_addresses(number, 1)
         } else {
-            subnet_addresses(0, number)
+            subnet_addresses(self.options.subnet(), number)
         }
     }
 }
 
-/// The addresses of a host in a subnet. Subnet 0 is the bridge.
+/// The addresses of a host in a subnet.
 pub(super) fn subnet_addresses(subnet: u8, host: u8) -> (Ipv4Addr, Ipv6Addr) {
     (
         Ipv4Addr::new(198, 18, subnet, host),

@@ -48,16 +48,17 @@ impl Switch {
         self.netns.ip(&["link", "add", BRIDGE, "type", "bridge"])?;
         self.netns.ip(&["link", "set", BRIDGE, "up"])?;
         let family = record.options.family;
+        let subnet = record.options.subnet();
         let hosts = record.hosts();
         self.plug(&self.outside, OUTSIDE_PORT)?;
-        configure(&self.outside, INTERFACE, (0, GATEWAY), family)?;
+        configure(&self.outside, INTERFACE, (subnet, GATEWAY), family)?;
         for (name, number) in hosts.iter().zip(1..) {
             Netns::make(&netns_name(name))?;
             let host = Netns::existing(&netns_name(name));
             if !record.options.racks {
                 self.plug(&host, &port(number))?;
-                configure(&host, INTERFACE, (0, number), family)?;
-                route(&host, None, (0, GATEWAY), family)?;
+                configure(&host, INTERFACE, (subnet, number), family)?;
+                route(&host, None, (subnet, GATEWAY), family)?;
                 continue;
             }
             Netns::make(&rack_netns_name(name))?;

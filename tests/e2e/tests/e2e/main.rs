@@ -38,6 +38,7 @@ mod kinds;
 mod lab;
 mod layer2;
 mod monitoring;
+mod multicluster;
 mod node;
 mod node_limits;
 mod operators;
