@@ -32,6 +32,13 @@ refuses() {
 # The rules, qdiscs and programs at the interfaces of the first node.
 packet_path() { on 1 sh -c 'nft --stateless list ruleset; tc qdisc; bpftool net | grep -v "^ *$"' 2>/dev/null; }
 
+# Records the packet path once kube-proxy has written the last of the Services.
+is_settled() {
+    packet_path >"$work/before"
+    sleep 3
+    grep -q "dnat to $(field pod/loopback .status.podIP):" "$work/before" && packet_path | cmp -s "$work/before" -
+}
+
 # What both modes show.
 check_names() {
     connects near
@@ -79,7 +86,7 @@ eventually k exec client -- nc -w 1 echo 7
 # A connection that is older than the daemon.
 k exec client -- sh -c 'setsid sh -c "while :; do head -c 1000 /dev/zero; sleep 1; done | nc echo 7" >/dev/null 2>&1 &'
 
-packet_path >"$work/before"
+eventually is_settled
 docs Observe
 packet_path | diff "$work/before" -
 shows "kube-proxy serves 2 of 2 nodes" status
