@@ -115,7 +115,7 @@ fn with_default(mut event: Event<Arc<Service>>, algorithm: Algorithm) -> Event<A
     event
 }
 
-/// Adds a watch of all Nodes, which begins with the first Service that has tiers within the cluster.
+/// Adds a watch of all Nodes, which begins with the first Service that has local tiers.
 fn with_nodes(services: Events<Service>, client: Client) -> (Events<Service>, Events<Node>) {
     let needed = CancellationToken::new();
     let nodes = once(needed.clone().cancelled_owned())

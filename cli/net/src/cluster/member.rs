@@ -73,7 +73,7 @@ pub(super) fn values_of<T: Clone>(all: &[PerContext<T>], context: &str) -> Vec<T
 }
 
 impl Member {
-    /// Connects to a context. Its name is the one in `names`, the one that it has, or the context's.
+    /// Connects to a context. Its name is that in `names`, its current one, or the context's.
     pub(super) async fn open(
         kubeconfig: Option<&Path>,
         context: &str,

@@ -227,7 +227,7 @@ proptest! {
             let [mut edited, full] = models.each_mut().map(|model| {
                 model.defer(action > 11);
                 match action {
-                    2 => model.remove_slice(&ObjectName::new("a", &number.to_string())),
+                    2 => model.remove_slice(&ObjectName::new("a", number.to_string())),
                     3 => model.replace_zone(Some(["a", "b"][usize::from(number % 2)].to_owned())),
                     _ => model.upsert_slice(&slice),
                 }
