@@ -34,9 +34,21 @@ flags! {
         const NODE = 1 << 1;
         /// The prefix is reached through the tunnel.
         const TUNNEL = 1 << 2;
+        /// The prefix contains the pods of a linked cluster, which the host's routes lead to.
+        /// Packets take the fast path of [`Self::PODS`]. Policies treat the addresses as external.
+        const LINKED = 1 << 3;
         /// The address is in some prefix, even one without other flags. Programs add this to the
         /// result of a lookup, and it is never stored in the map.
         const IN_CLUSTER = 1 << 16;
+    }
+}
+
+impl RemoteFlags {
+    /// Whether the prefix has the pods of this or a linked cluster, and so no Service's address.
+    #[inline(always)]
+    #[must_use]
+    pub const fn has_pods(self) -> bool {
+        self.intersects(Self::PODS.union(Self::LINKED))
     }
 }
 

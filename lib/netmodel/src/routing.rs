@@ -61,9 +61,9 @@ pub struct RemoteSpec {
     /// Kind of its addresses.
     pub kind: RemoteKind,
     /// The tunnel endpoint: the address of the node that owns the prefix. `None` for a listed
-    /// prefix.
+    /// or linked prefix.
     pub node: Option<IpAddr>,
-    /// Name of that node; empty for a listed prefix.
+    /// Name of that node; empty without one.
     pub name: String,
     /// Whether packets go there through the tunnel.
     pub tunnel: bool,
@@ -88,6 +88,8 @@ pub enum RemoteKind {
     Node,
     /// Hosts outside the cluster that see pods' own addresses.
     Listed,
+    /// The pods of a linked cluster, which the host's routes lead to.
+    Linked,
 }
 
 /// Routes and prefixes for the node `own`. Packets to `listed` prefixes are not masqueraded.
@@ -97,15 +99,17 @@ pub fn plan_routing<'a>(
     mode: RoutingMode,
     listed: &[IpNet],
 ) -> RoutingSpec {
-    plan_mixed_routing(nodes, own, |_| mode == RoutingMode::Vxlan, listed)
+    plan_mixed_routing(nodes, own, |_| mode == RoutingMode::Vxlan, listed, &[])
 }
 
 /// As [`plan_routing`], with a tunnel to the nodes whose tunnel endpoint `is_tunneled`.
+/// `linked` has the routed pod ranges of other clusters, which are not masqueraded either.
 pub fn plan_mixed_routing<'a>(
     nodes: impl IntoIterator<Item = &'a NodeSpec>,
     own: &str,
     is_tunneled: impl Fn(IpAddr) -> bool,
     listed: &[IpNet],
+    linked: &[IpNet],
 ) -> RoutingSpec {
     // The node itself comes first, so that no other node can claim its prefixes. Likewise its
     // cluster.
@@ -167,11 +171,13 @@ pub fn plan_mixed_routing<'a>(
         }
     }
 
-    // A listed prefix never replaces one of a node.
-    for &prefix in listed {
+    // These never replace a prefix of a node.
+    let linked = linked.iter().map(|it| (it, RemoteKind::Linked));
+    let listed = listed.iter().map(|it| (it, RemoteKind::Listed));
+    for (prefix, kind) in linked.chain(listed) {
         let spec = RemoteSpec {
             prefix: prefix.trunc(),
-            kind: RemoteKind::Listed,
+            kind,
             node: None,
             name: String::new(),
             tunnel: false,

@@ -236,12 +236,9 @@ impl Routing {
 
     /// Whether an earlier run has written prefixes for a linked cluster.
     fn kernel_has_links(&self) -> bool {
-        let listed = &self.options.settings.masquerade_except;
         let rows = self.datapath.inspect().remotes().unwrap_or_default();
-        rows.iter().any(|row| match row.node {
-            Some(_) => cluster_of_node(&row.name).is_some(),
-            None => listed.iter().all(|it| it.trunc() != row.prefix),
-        })
+        rows.iter()
+            .any(|row| row.is_linked || cluster_of_node(&row.name).is_some())
     }
 
     /// Handles an event. Returns whether it requires a write.
@@ -262,9 +259,10 @@ impl Routing {
     fn plan(&self, encrypted: &BTreeSet<IpAddr>) -> RoutingSpec {
         let options = &self.options;
         let is_tunneled = |end| options.routes_all_through_tunnel() || encrypted.contains(&end);
-        let mut listed = options.settings.masquerade_except.clone();
-        listed.extend(self.links.ranges(LinkPath::Routed));
-        let mut spec = plan_mixed_routing(self.nodes.specs(), &options.name, is_tunneled, &listed);
+        let listed = &options.settings.masquerade_except;
+        let linked = Vec::from_iter(self.links.ranges(LinkPath::Routed));
+        let nodes = self.nodes.specs();
+        let mut spec = plan_mixed_routing(nodes, &options.name, is_tunneled, listed, &linked);
 
         // Packets for the pods of an unknown or deleted node must not take the default route.
         let mut ranges = BTreeSet::from_iter(self.links.ranges(LinkPath::Tunnel));

@@ -360,6 +360,7 @@ fn remote(row: RemoteRow) -> v1::Remote {
     let kind = match (row.pods, row.is_node) {
         (true, _) => "pods",
         (false, true) => "node",
+        (false, false) if row.is_linked => "linked",
         (false, false) => "listed",
     };
     v1::Remote {

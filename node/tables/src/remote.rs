@@ -100,6 +100,7 @@ fn row_of(spec: &RemoteSpec, id: u32) -> Remote {
         RemoteKind::Pods => RemoteFlags::PODS,
         RemoteKind::Node => RemoteFlags::NODE,
         RemoteKind::Listed => RemoteFlags::empty(),
+        RemoteKind::Linked => RemoteFlags::LINKED,
     };
     let tunnel = RemoteFlags::TUNNEL.when(spec.tunnel);
     Remote {

@@ -5,7 +5,7 @@
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use skep_abi::{Metric, RemoteFlags, TcProgram, ZONE_FOREIGN};
+use skep_abi::{Metric, TcProgram, ZONE_FOREIGN};
 
 use crate::context::{Context, PortPolicy};
 use crate::hook::pod::{EGRESS_HOOK, return_hairpin};
@@ -38,7 +38,7 @@ fn send(skb: Skb, cx: &mut Context) -> Step {
     // The programs of external interfaces see the same packets, and must not track them again.
     cx.flow.tuple.zone = ZONE_FOREIGN;
 
-    let may_be_service = !cx.remote.contains(RemoteFlags::PODS);
+    let may_be_service = !cx.remote.has_pods();
     if may_be_service || track::is_needed(cx) {
         track::track_packet(cx);
         if may_be_service {

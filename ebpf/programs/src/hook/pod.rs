@@ -84,7 +84,7 @@ fn send<N: PodNetwork>(skb: Skb, cx: &mut Context) -> Step {
     parse::fragment(cx);
 
     // Most packets are between two pods, and need no connection.
-    let may_be_service = !cx.remote.contains(RemoteFlags::PODS);
+    let may_be_service = !cx.remote.has_pods();
     if may_be_service || track::is_needed(cx) {
         track::track_packet(cx);
         if may_be_service {
@@ -259,7 +259,8 @@ fn pod_netkit(ctx: TcContext) -> i32 {
     run(Skb::of(&ctx), TcProgram::PodEgress, |skb, cx| {
         let is_plain = Own::classify_sent(skb, cx).is_ok()
             && cx.ip.part == Part::Whole
-            && cx.remote & (RemoteFlags::PODS | RemoteFlags::TUNNEL) == RemoteFlags::PODS
+            && cx.remote.has_pods()
+            && !cx.remote.contains(RemoteFlags::TUNNEL)
             && !cx.is_to_pod()
             && !track::is_needed(cx);
         if !(is_plain && route::find(skb, cx) && is_uplink(cx.route.fib.ifindex)) {

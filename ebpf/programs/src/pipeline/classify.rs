@@ -221,7 +221,7 @@ pub fn has_tunnel_port(cx: &Context) -> bool {
 #[inline(always)]
 pub fn guard_tunnel(cx: &Context) -> Step {
     drop_if(
-        has_tunnel_port(cx) && !cx.remote.contains(RemoteFlags::PODS),
+        has_tunnel_port(cx) && !cx.remote.has_pods(),
         Metric::DropTunnelPort,
     )
 }

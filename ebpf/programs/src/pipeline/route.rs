@@ -86,12 +86,12 @@ fn prepare_as_linux(cx: &mut Context, ifindex: u32, len: u16) {
         .prepare_flow_lookup(ifindex, &cx.ip, from, &cx.flow.tuple, len);
 }
 
-/// Whether the hop cache is for this packet: a pod's, to another node or its pods, or another
+/// Whether the hop cache is for this packet: a pod's, to another node or to remote pods, or another
 /// host's, to a backend.
 #[inline(always)]
 fn may_share_hop(cx: &Context) -> bool {
     let has_few_destinations = if cx.is_from_pod() {
-        cx.remote.intersects(RemoteFlags::PODS | RemoteFlags::NODE)
+        cx.remote.has_pods() || cx.remote.contains(RemoteFlags::NODE)
     } else {
         cx.conn.is(CtKind::SERVICE) && !cx.conn.is_reply()
     };

@@ -13,7 +13,7 @@ use crate::inspect::Inspector;
 pub struct RemoteRow {
     /// The prefix.
     pub prefix: IpNet,
-    /// Address of the node that has it; `None` for a prefix that an operator listed.
+    /// Address of the node that has it; `None` for a listed or linked prefix.
     pub node: Option<IpAddr>,
     /// Name of that node; empty if the table has none.
     pub name: String,
@@ -21,6 +21,8 @@ pub struct RemoteRow {
     pub pods: bool,
     /// Whether the prefix is a node address.
     pub is_node: bool,
+    /// Whether it is a routed pod range of a linked cluster.
+    pub is_linked: bool,
     /// Whether packets go there through the tunnel.
     pub tunnel: bool,
 }
@@ -64,6 +66,7 @@ fn row(prefix: IpNet, remote: &Remote, name: String) -> RemoteRow {
         name,
         pods: remote.flags.contains(RemoteFlags::PODS),
         is_node: remote.flags.contains(RemoteFlags::NODE),
+        is_linked: remote.flags.contains(RemoteFlags::LINKED),
         tunnel: remote.flags.contains(RemoteFlags::TUNNEL),
     }
 }

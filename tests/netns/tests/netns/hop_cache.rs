@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_abi::{Metric, ROUTE_LEASE};
 use skep_cni::Uplinks;
-use skep_netmodel::{Protocol, RoutingMode, plan_routing};
+use skep_netmodel::{Protocol, RoutingMode, plan_mixed_routing, plan_routing};
 use skep_netns::{
     Cluster, Crafted, INTERFACE, Member, POD_PORT, Setup, ask, backend, datagrams, datagrams_at,
     moved, node_port, service, write_element,
@@ -175,6 +175,19 @@ fn a_cached_hop_follows_routes_and_neighbors_without_the_daemon() {
             run(&node.netns, &format!("ip {flag} {noun} delete {what}"));
             wait_for_replies(socket, true);
         }
+    }
+}
+
+#[test]
+fn packets_for_the_pods_of_a_linked_cluster_take_a_cached_hop() {
+    let cluster = Cluster::new(&Setup::default());
+    let node = &cluster.nodes[0];
+    let linked = &cluster.nodes[1].spec.pod_cidrs;
+    let spec = plan_mixed_routing([&node.spec], &node.spec.name, |_| false, &[], linked);
+    node.datapath().sync_remotes(&spec.remotes).unwrap();
+
+    for family in 0..2 {
+        cached(&cluster, family);
     }
 }
 
