@@ -25,7 +25,7 @@ const NETNS: &str = "skep-vm";
 /// The switches, with the router's address on each. `lan` is the cluster's network.
 const SWITCHES: [(&str, &str); 2] = [("ssh", "203.0.113.1/24"), ("lan", "192.0.2.1/24")];
 /// The scripts in `tests/vm`, in the order in which they run.
-const SCENARIOS: [&str; 12] = [
+const SCENARIOS: [&str; 13] = [
     "debian-12",
     "protocols",
     "kernels",
@@ -35,6 +35,7 @@ const SCENARIOS: [&str; 12] = [
     "firewalls",
     "interfaces",
     "encryption",
+    "multicluster",
     "life",
     "upgrade",
     "uninstall",
