@@ -5,7 +5,6 @@ mod turn;
 mod workload;
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
@@ -19,7 +18,7 @@ const METHOD: [&str; 2] = [
     "Each turn has a new `skep server` with simulated nodes, and all pods are pending before the scheduler starts. \
      kube-scheduler uses the same API server, without its limit of 50 requests per second.",
     "`pods_rate` counts bindings until all pods are bound or the turn times out. `pod_cpu` and `rss` include the \
-     server. `latency` lasts from the creation of a pod to its binding, at half of that scheduler's `pods_rate`.",
+     server. `latency` lasts from the creation of a pod to its binding, at the same `--rate` for both.",
 ];
 
 #[derive(clap::Args)]
@@ -45,6 +44,9 @@ pub(crate) struct Args {
     /// Timeout in seconds for a scheduler to bind all pods.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
+    /// The pods per second that are created while the latency is measured.
+    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
+    rate: u32,
 }
 
 pub(crate) async fn run(
@@ -77,8 +79,7 @@ pub(crate) async fn run(
                 let subject = SUBJECTS[turn.subject];
                 let peer = (turn.subject == 1).then_some(peer);
                 eprintln!("{name}, {} nodes: {subject}", size.nodes);
-                let within = Duration::from_secs(args.seconds);
-                for (metric, unit, sample) in turn::measure(skep, peer, workload, within).await? {
+                for (metric, unit, sample) in turn::measure(skep, peer, workload, args).await? {
                     world.add(subject, metric, unit, sample);
                 }
             }

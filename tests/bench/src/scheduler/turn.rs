@@ -15,6 +15,7 @@ use skep_benchmark::Unit;
 use skep_testkit::Process;
 use tokio::task::JoinSet;
 
+use super::Args;
 use super::kubelets::{Kubelets, LEASES, lease};
 use super::workload::{PRIORITY, Scenario, Workload, node, node_name, pod_name};
 use crate::connection::Connection;
@@ -34,13 +35,14 @@ const CHURN_EVERY: Duration = Duration::from_millis(50);
 /// Name, unit and value of a metric in one round.
 type Measurement = (&'static str, Unit, f64);
 
-/// Measures our scheduler, or the kube-scheduler `peer`. It is stopped after `within`.
+/// Measures our scheduler, or the kube-scheduler `peer`.
 pub(super) async fn measure(
     skep: &Path,
     peer: Option<&Path>,
     workload: Workload,
-    within: Duration,
+    args: &Args,
 ) -> Result<Vec<Measurement>> {
+    let within = Duration::from_secs(args.seconds);
     let server = Server::start_with(skep, &["--cluster-cidr", "10.128.0.0/9"]).await?;
     let connections = server.endpoint()?.connect_all(CONNECTIONS).await?;
     let mut admin = connections[0].clone();
@@ -102,7 +104,7 @@ pub(super) async fn measure(
         tokio::time::sleep(IDLE_WAIT).await;
         let rss = server.rss()? + of_peer.map_or(Ok(0.0), |id| memory(id, "VmRSS:"))?;
         measurements.push(("rss", Unit::Mebibytes, rss / MIB));
-        let mut each = latencies(&connections, &mut kubelets, workload, rate / 2.0).await?;
+        let mut each = latencies(&connections, &mut kubelets, workload, args.rate.into()).await?;
         for (name, share) in [("latency_p50", 0.5), ("latency_p99", 0.99)] {
             measurements.push((name, Unit::Milliseconds, percentile_ms(&mut each, share)));
         }
