@@ -23,7 +23,7 @@ use crate::background::{self, BackgroundProcess};
 use crate::cluster::{self, Artifacts, kubeconfig, read, state_dir};
 use crate::{Disk, Netns, Process, wait_until};
 
-pub use self::peering::{PEER_INTERFACE, cluster_command, connect};
+pub use self::peering::{PEER_INTERFACE, cluster_command, connect, connect_directly};
 pub use self::record::{Family, Options, SERVER};
 use self::record::{Record, netns_name, rack_netns_name};
 use self::switch::Switch;

@@ -19,6 +19,7 @@ mod dns;
 mod ingress;
 mod instructions;
 mod load;
+mod multicluster;
 mod node;
 mod objects;
 mod scheduler;
@@ -72,6 +73,8 @@ enum Benchmark {
     Ingress(ingress::Flags),
     /// Instructions of the API server for each request.
     Instructions,
+    /// Backends in a linked cluster, compared with those on another node.
+    Multicluster(multicluster::Args),
     /// Pod startup time and idle overhead, compared with the kubelet.
     Node,
     /// Scheduling throughput, compared with kube-scheduler.
@@ -145,6 +148,9 @@ fn measure(args: &Args, results: &mut Results) -> Result<()> {
             &args.out.join("callgrind"),
             results,
         )),
+        Benchmark::Multicluster(flags) => {
+            runtime.block_on(multicluster::run(&artifacts, flags, results))
+        }
         Benchmark::Node => runtime.block_on(node::run(&artifacts, peer?, results)),
         Benchmark::Scheduler(flags) => {
             runtime.block_on(scheduler::run(skep, peer?, flags, results))

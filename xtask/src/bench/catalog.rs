@@ -33,7 +33,7 @@ const PLAIN: Benchmark = Benchmark {
 
 const FORWARD: &str = "--subjects skep,skep-xdp,nftables,nftables-synproxy";
 
-pub(super) static BENCHMARKS: [Benchmark; 12] = [
+pub(super) static BENCHMARKS: [Benchmark; 13] = [
     Benchmark {
         name: "dispatch",
         title: "Service dispatch",
@@ -63,6 +63,12 @@ pub(super) static BENCHMARKS: [Benchmark; 12] = [
         name: "balancing",
         title: "A dead node",
         peer: Some("kube-proxy"),
+        has_pods: true,
+        ..PLAIN
+    },
+    Benchmark {
+        name: "multicluster",
+        title: "Linked clusters",
         has_pods: true,
         ..PLAIN
     },

@@ -5,7 +5,9 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
-use super::switch::Switch;
+use super::record::{Record, netns_name};
+use super::switch::{INTERFACE, Switch};
+use crate::Netns;
 use crate::cluster::{Artifacts, kubeconfig, read};
 
 /// The interface of each cluster's router that leads to the other.
@@ -38,18 +40,35 @@ pub fn connect(artifacts: &Artifacts, clusters: [&str; 2], pods: bool) -> Result
     }
 
     for (own, other) in [(0, 1), (1, 0)] {
-        let route =
-            |router: usize, to, via| routers[router].ip(&["route", "replace", to, "via", via]);
-        let nodes = kubectl(artifacts, clusters[own], &["get", "nodes", "-o", NODES])?;
-        for line in nodes.lines() {
-            let words = Vec::from_iter(line.split_whitespace());
-            let [address, .., pod_cidr] = words[..] else {
-                continue;
-            };
+        let route = |router: usize, to: &str, via: &str| {
+            routers[router].ip(&["route", "replace", to, "via", via])
+        };
+        for [address, pod_cidr] in &nodes(artifacts, clusters[own])? {
             route(other, address, ADDRESSES[own])?;
             if pods {
                 route(own, pod_cidr, address)?;
                 route(other, pod_cidr, ADDRESSES[own])?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Moves the hosts of the second cluster onto the bridge of the first, with direct routes to each
+/// other's pods. A pod of the other cluster is then as near as one of another node.
+///
+/// # Errors
+/// A cluster is not Skep's, or `ip` or kubectl fails.
+pub fn connect_directly(artifacts: &Artifacts, clusters: [&str; 2]) -> Result<()> {
+    let records = [Record::load(clusters[0])?, Record::load(clusters[1])?];
+    Switch::new(clusters[1]).move_ports(&records[1], &Switch::new(clusters[0]))?;
+
+    for (own, other) in [(0, 1), (1, 0)] {
+        for [address, pod_cidr] in &nodes(artifacts, clusters[other])? {
+            let route = ["route", "replace", pod_cidr, "via", address];
+            let route = [&route[..], &["dev", INTERFACE, "onlink"]].concat();
+            for host in records[own].hosts() {
+                Netns::existing(&netns_name(&host)).ip(&route)?;
             }
         }
     }
@@ -73,6 +92,16 @@ pub fn cluster_command(artifacts: &Artifacts, verb: &str, clusters: [&str; 2]) -
         command.args([context, "--name", &format!("{context}={name}")]);
     }
     Ok(command)
+}
+
+/// The address and the pod CIDR of each node that has both.
+fn nodes(artifacts: &Artifacts, cluster: &str) -> Result<Vec<[String; 2]>> {
+    let lines = kubectl(artifacts, cluster, &["get", "nodes", "-o", NODES])?;
+    let node = |line: &str| {
+        let mut words = line.split_whitespace();
+        Some([words.next()?, words.next_back()?].map(str::to_owned))
+    };
+    Ok(lines.lines().filter_map(node).collect())
 }
 
 fn kubectl(artifacts: &Artifacts, cluster: &str, args: &[&str]) -> Result<String> {

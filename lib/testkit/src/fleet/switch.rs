@@ -108,6 +108,20 @@ impl Switch {
             .ip(&["link", "set", port, "master", BRIDGE, "up"])
     }
 
+    /// Moves all ports to another cluster's bridge.
+    pub(super) fn move_ports(&self, record: &Record, to: &Self) -> Result<()> {
+        let hosts = (1..).take(record.hosts().len()).map(port);
+        for port in hosts.chain([OUTSIDE_PORT.to_owned()]) {
+            let name = format!("peer-{port}");
+            let renamed = ["netns", to.netns.name(), "name", &name];
+            self.netns
+                .ip(&[&["link", "set", &port], &renamed[..]].concat())?;
+            to.netns
+                .ip(&["link", "set", &name, "master", BRIDGE, "up"])?;
+        }
+        Ok(())
+    }
+
     pub(super) fn cut(&self, a: u8, b: u8) -> Result<()> {
         for (from, to) in [(a, b), (b, a)] {
             let from = port(from);
