@@ -39,7 +39,7 @@ pub use plant::{
     delete_element, detach, drop_all, forget_flows, let_all_connect, rewriter, write_element,
 };
 pub use probe::{Try, try_all};
-pub use service::{backend, cluster_ip, node_port, service};
+pub use service::{AFFINITY_TIMEOUT_MAX_S, backend, cluster_ip, node_port, service};
 pub use skep_topology::*;
 pub use tun::connect_tun;
 pub use world::{CLIENT, NODE, Pod, World, ask_udp, call_tcp, counter, udp_socket};

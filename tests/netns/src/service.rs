@@ -8,6 +8,9 @@ use skep_netmodel::{
     ServiceSpec,
 };
 
+/// A session affinity timeout that no test outlasts: the maximum that Kubernetes allows.
+pub const AFFINITY_TIMEOUT_MAX_S: u32 = 86_400;
+
 /// A ClusterIP frontend.
 pub fn cluster_ip(address: impl Into<IpAddr>, port: u16) -> Frontend {
     Frontend {

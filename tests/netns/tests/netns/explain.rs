@@ -11,7 +11,8 @@ use skep_bpf::{ExplainContext, Explainer, Explanation, Question, Verdict};
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use skep_netns::{
-    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, backend, cluster_ip, node_port, service,
+    AFFINITY_TIMEOUT_MAX_S, Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, backend, cluster_ip,
+    node_port, service,
 };
 use skep_testkit::Netns;
 
@@ -324,7 +325,7 @@ fn services(stage: &Stage, protocol: Protocol, v4: bool) -> Vec<(&'static str, S
         (
             "affinity",
             ServiceSpec {
-                affinity_timeout_s: 60,
+                affinity_timeout_s: AFFINITY_TIMEOUT_MAX_S,
                 ..make("sticky", &[at(7), node_port(30_007)], &both)
             },
         ),

@@ -20,9 +20,9 @@ use skep_netmodel::{
     Protocol, Scope,
 };
 use skep_netns::{
-    Cluster, Crafted, INTERFACE, Member, OUTSIDE, OUTSIDE_V6, Offload, POD_PORT, Server, Setup,
-    ask, backend, call_at, datagrams_at, moved, on_one_cpu, service, set_offload, there_and_back,
-    write_element, write_sysctl,
+    AFFINITY_TIMEOUT_MAX_S, Cluster, Crafted, INTERFACE, Member, OUTSIDE, OUTSIDE_V6, Offload,
+    POD_PORT, Server, Setup, ask, backend, call_at, datagrams_at, moved, on_one_cpu, service,
+    set_offload, there_and_back, write_element, write_sysctl,
 };
 use skep_testkit::{Netns, wait_until};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
@@ -432,7 +432,7 @@ fn a_flood_gets_no_entry_in_the_host_firewall_and_no_affinity() {
     let mut sticky = tcp_service(to, cluster.pod(1, 0).addresses[0], POD_PORT);
     if let Change::Set(spec) = &mut sticky {
         let spec = Arc::make_mut(spec);
-        spec.affinity_timeout_s = 3_600;
+        spec.affinity_timeout_s = AFFINITY_TIMEOUT_MAX_S;
         spec.options.dsr = true;
         spec.options.algorithm = Algorithm::Maglev;
     }

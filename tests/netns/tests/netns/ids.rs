@@ -6,8 +6,8 @@ use std::sync::Arc;
 use skep_abi::{NAME_LAST_ID, NAME_SERVICE, NAMES, Name, NameKey, ROUND_ROBIN};
 use skep_netmodel::{Change, PolicyState, Protocol};
 use skep_netns::{
-    NODE, World, call_at, call_tcp, cluster_ip, delete_element, node_port, service, there_and_back,
-    write_element,
+    AFFINITY_TIMEOUT_MAX_S, NODE, World, call_at, call_tcp, cluster_ip, delete_element, node_port,
+    service, there_and_back, write_element,
 };
 
 const LAST_SERVICE_ID: NameKey = NameKey {
@@ -31,7 +31,7 @@ fn sticky(world: &World, name: &str, host: u8) -> Change {
     ];
     let mut change = service(name, Protocol::Tcp, &frontends, &world.backends()[1..]);
     if let Change::Set(spec) = &mut change {
-        Arc::make_mut(spec).affinity_timeout_s = 600;
+        Arc::make_mut(spec).affinity_timeout_s = AFFINITY_TIMEOUT_MAX_S;
     }
     change
 }

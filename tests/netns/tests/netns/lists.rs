@@ -9,7 +9,8 @@ use std::time::Duration;
 use skep_abi::Metric;
 use skep_netmodel::{Backend, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use skep_netns::{
-    NODE, World, ask_udp, call_tcp, cluster_ip, counter, node_port, service, udp_socket,
+    AFFINITY_TIMEOUT_MAX_S, NODE, World, ask_udp, call_tcp, cluster_ip, counter, node_port,
+    service, udp_socket,
 };
 
 const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 10), 80);
@@ -87,7 +88,7 @@ fn a_client_with_affinity_stays_with_its_backend_and_moves_when_that_goes() {
     let world = World::new(4);
     let affine = |backends: &[Backend]| {
         let change = with(&[cluster_ip(*VIP.ip(), 80)], backends, |spec| {
-            spec.affinity_timeout_s = 60;
+            spec.affinity_timeout_s = AFFINITY_TIMEOUT_MAX_S;
         });
         world.datapath().apply_services(&[change]).unwrap();
     };
@@ -142,7 +143,7 @@ fn datagrams_have_affinity_too() {
         &world.backends(),
     ) {
         Change::Set(mut spec) => {
-            Arc::make_mut(&mut spec).affinity_timeout_s = 60;
+            Arc::make_mut(&mut spec).affinity_timeout_s = AFFINITY_TIMEOUT_MAX_S;
             Change::Set(spec)
         }
         other @ Change::Remove(_) => other,

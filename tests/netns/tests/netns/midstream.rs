@@ -7,7 +7,8 @@ use std::sync::Arc;
 use skep_abi::Metric;
 use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use skep_netns::{
-    Cluster, POD_PORT, Setup, backend, call_at, forget_flows, moved, node_port, service,
+    AFFINITY_TIMEOUT_MAX_S, Cluster, POD_PORT, Setup, backend, call_at, forget_flows, moved,
+    node_port, service,
 };
 
 const PORT: u16 = 30_080;
@@ -89,7 +90,9 @@ fn a_forgotten_connection_finds_its_backend_again() {
         spec.options.algorithm = Algorithm::Maglev;
     });
     all_go_on(&cluster, "by the table");
-    serve(&cluster, None, |spec| spec.affinity_timeout_s = 600);
+    serve(&cluster, None, |spec| {
+        spec.affinity_timeout_s = AFFINITY_TIMEOUT_MAX_S;
+    });
     all_go_on(&cluster, "by affinity");
     for node in 0..2 {
         serve(&cluster, Some(node), |_| {});

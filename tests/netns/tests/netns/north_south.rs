@@ -9,8 +9,8 @@ use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netmodel::{Backend, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use skep_netns::{
-    Cluster, Member, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, assert_dropped, backend, call_at,
-    call_often, datagrams_at, node_port, service, there_and_back,
+    AFFINITY_TIMEOUT_MAX_S, Cluster, Member, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask,
+    assert_dropped, backend, call_at, call_often, datagrams_at, node_port, service, there_and_back,
 };
 
 const PORT: u16 = 30_080;
@@ -319,7 +319,7 @@ fn a_client_with_affinity_stays_with_its_backend() {
     });
     let everyone = |family| [pods(&cluster, 0)(family), pods(&cluster, 1)(family)].concat();
     serve(&cluster.nodes[0], everyone, |spec| {
-        spec.affinity_timeout_s = 60;
+        spec.affinity_timeout_s = AFFINITY_TIMEOUT_MAX_S;
     });
     for family in 0..2 {
         let place = places(&cluster, 0, family)[0];

@@ -11,9 +11,9 @@ use skep_abi::{Metric, POLICY_STATE, PROTO_TCP, PolicyEpoch};
 use skep_bpf::{ExplainContext, Explainer, Options, Question, Verdict};
 use skep_netmodel::{Backend, Change, ObjectName, Protocol, ServiceSpec};
 use skep_netns::{
-    Cluster, Crafted, Member, MemberPod, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, backend, call,
-    call_at, cluster_ip, datagrams, datagrams_at, moved, node_port, on_one_cpu, service,
-    there_and_back, write_element,
+    AFFINITY_TIMEOUT_MAX_S, Cluster, Crafted, Member, MemberPod, OUTSIDE, OUTSIDE_V6, POD_PORT,
+    Setup, ask, backend, call, call_at, cluster_ip, datagrams, datagrams_at, moved, node_port,
+    on_one_cpu, service, there_and_back, write_element,
 };
 use skep_testkit::{Cgroup, Netns};
 
@@ -275,7 +275,7 @@ fn the_clients_of_a_namespace_evict_no_affinity_and_no_session_of_another() {
     let own = node.spec.addresses[0];
     let backends = [0, 1, 2].map(|pod| backend(cluster.pod(0, pod).addresses[0], POD_PORT));
     let sticky = |spec: &mut ServiceSpec| {
-        spec.affinity_timeout_s = 3_600;
+        spec.affinity_timeout_s = AFFINITY_TIMEOUT_MAX_S;
         spec.options.has_service_affinity = true;
     };
     serve_in(

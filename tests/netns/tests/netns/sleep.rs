@@ -10,8 +10,8 @@ use skep_bpf::{ExplainContext, Explainer, Question, Sender, Verdict, WaitingPack
 use skep_netmodel::sleep::{Phase, Sleep};
 use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, RoutingMode, Scope};
 use skep_netns::{
-    Cluster, OUTSIDE, POD_PORT, Setup, backend, call_at, cluster_ip, datagrams_at, moved,
-    node_port, service, there_and_back,
+    AFFINITY_TIMEOUT_MAX_S, Cluster, OUTSIDE, POD_PORT, Setup, backend, call_at, cluster_ip,
+    datagrams_at, moved, node_port, service, there_and_back,
 };
 use skep_testkit::{Netns, wait_until};
 use socket2::{Domain, Socket, Type};
@@ -428,7 +428,7 @@ fn explain_names_the_backend_of_a_client_with_session_affinity() {
         unreachable!()
     };
     let spec = Arc::make_mut(spec);
-    spec.affinity_timeout_s = 3_600;
+    spec.affinity_timeout_s = AFFINITY_TIMEOUT_MAX_S;
     spec.options.sleep = Some(sleep(Phase::Awake));
     node.datapath().apply_services(&[change]).unwrap();
 
