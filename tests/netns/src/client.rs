@@ -14,7 +14,7 @@ use skep_testkit::{Netns, wait_until};
 use skep_topology::{Member, POD_PORT};
 
 /// Timeout for replies.
-pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+pub const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to a server. Returns its name, the client's address as the server saw it, and the
 /// connection.

@@ -30,8 +30,8 @@ mod world;
 pub use budget::{Budget, budgets};
 pub use churn::{Churn, Churned};
 pub use client::{
-    ask, assert_dropped, call, call_at, call_from, call_often, datagrams, datagrams_at,
-    there_and_back,
+    REPLY_TIMEOUT, ask, assert_dropped, call, call_at, call_from, call_often, datagrams,
+    datagrams_at, there_and_back,
 };
 pub use crafted::Crafted;
 pub use host::{has_interface_type, on_one_cpu, require};

@@ -11,8 +11,8 @@ use skep_bpf::{ExplainContext, Explainer, Explanation, Question, Verdict};
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use skep_netns::{
-    AFFINITY_TIMEOUT_MAX_S, Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, backend, cluster_ip,
-    node_port, service,
+    AFFINITY_TIMEOUT_MAX_S, Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, REPLY_TIMEOUT, Setup, backend,
+    cluster_ip, node_port, service,
 };
 use skep_testkit::Netns;
 
@@ -71,13 +71,14 @@ fn read(outcome: std::io::Result<Vec<u8>>) -> Seen {
     }
 }
 
-fn connect(to: SocketAddr, udp: bool) -> Seen {
+/// Connects, and gives up after `timeout`.
+fn connect(to: SocketAddr, udp: bool, timeout: Duration) -> Seen {
     use std::io::{BufRead as _, BufReader, Read as _};
     if udp {
         let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let ask = || {
             let socket = UdpSocket::bind(any)?;
-            socket.set_read_timeout(Some(SILENCE))?;
+            socket.set_read_timeout(Some(timeout))?;
             socket.connect(to)?;
             socket.send(b"who")?;
             let mut buffer = vec![0; 256];
@@ -88,8 +89,8 @@ fn connect(to: SocketAddr, udp: bool) -> Seen {
         return read(ask());
     }
     let ask = || {
-        let stream = TcpStream::connect_timeout(&to, SILENCE_TCP)?;
-        stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+        let stream = TcpStream::connect_timeout(&to, timeout)?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         let mut line = Vec::new();
         BufReader::new(stream.take(256)).read_until(b'\n', &mut line)?;
         Ok(line)
@@ -223,7 +224,6 @@ impl Stage {
         udp: bool,
     ) -> Explanation {
         let node = &self.cluster.nodes[0];
-        let call = || self.caller(caller).enter(|| connect(to, udp)).unwrap();
         let question = Question {
             source: self.source(caller, to.is_ipv4()),
             destination: to.ip(),
@@ -232,6 +232,21 @@ impl Stage {
             has_socket: caller != Caller::Machine,
         };
         let answer = self.explain(explainers, &question);
+
+        // Only an expected drop gets a short timeout: on a busy host, a late reply looks like one.
+        let may_be_dropped = std::iter::once(&answer.outcome)
+            .chain(&answer.others)
+            .any(|outcome| outcome.verdict == Verdict::Dropped);
+        let timeout = match (may_be_dropped, udp) {
+            (true, true) => SILENCE,
+            (true, false) => SILENCE_TCP,
+            (false, _) => REPLY_TIMEOUT,
+        };
+        let call = || {
+            self.caller(caller)
+                .enter(|| connect(to, udp, timeout))
+                .unwrap()
+        };
         let seen = if matches!(caller, Caller::Pod | Caller::Node) {
             node.inside(call)
         } else {
