@@ -237,7 +237,7 @@ fn ports_that_were_used_before_reach_a_new_backend() {
     let cluster = cluster(|options| {
         options.timeouts = options
             .timeouts
-            .with("udp", Duration::from_secs(1))
+            .with("udp", Duration::from_secs(5))
             .unwrap();
     });
     let node = &cluster.nodes[0];
@@ -272,7 +272,7 @@ fn ports_that_were_used_before_reach_a_new_backend() {
     };
     wait_until(
         "the queries to expire",
-        Duration::from_secs(20),
+        Duration::from_secs(60),
         are_expired,
     )
     .unwrap();

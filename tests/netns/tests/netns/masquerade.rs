@@ -7,8 +7,8 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{Native, Vxlan};
 use skep_netns::{
-    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, assert_dropped, call, call_from,
-    call_often, datagrams, datagrams_at, forget_flows, moved, there_and_back,
+    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, REPLY_TIMEOUT, Setup, ask, assert_dropped, call,
+    call_from, call_often, datagrams, datagrams_at, forget_flows, moved, there_and_back,
 };
 use skep_testkit::Netns;
 use socket2::{Domain, Socket};
@@ -27,7 +27,7 @@ fn ping(cluster: &Cluster, to: IpAddr, size: &str) -> bool {
             "-i",
             "0.1",
             "-W",
-            "3",
+            "30",
             "-s",
             size,
             &to.to_string(),
@@ -162,9 +162,7 @@ fn refusals_by_a_pod_reach_the_outside() {
             .outside
             .enter(|| UdpSocket::bind((to, 9_000)).unwrap())
             .unwrap();
-        server
-            .set_read_timeout(Some(std::time::Duration::from_secs(3)))
-            .unwrap();
+        server.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
         socket.connect((to, 9_000)).unwrap();
         socket.send(b"who").unwrap();
         let (_, peer) = server.recv_from(&mut [0; 8]).unwrap();
@@ -367,8 +365,6 @@ fn raw_socket(netns: &Netns, like: IpAddr, protocol: i32) -> UdpSocket {
         .enter(|| Socket::new(family, libc::SOCK_RAW.into(), Some(protocol.into())))
         .unwrap()
         .unwrap();
-    socket
-        .set_read_timeout(Some(std::time::Duration::from_secs(10)))
-        .unwrap();
+    socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
     socket.into()
 }

@@ -9,8 +9,9 @@ use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netmodel::{Backend, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use skep_netns::{
-    AFFINITY_TIMEOUT_MAX_S, Cluster, Member, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask,
-    assert_dropped, backend, call_at, call_often, datagrams_at, node_port, service, there_and_back,
+    AFFINITY_TIMEOUT_MAX_S, Cluster, Member, OUTSIDE, OUTSIDE_V6, POD_PORT, REPLY_TIMEOUT, Setup,
+    ask, assert_dropped, backend, call_at, call_often, datagrams_at, node_port, service,
+    there_and_back,
 };
 
 const PORT: u16 = 30_080;
@@ -379,9 +380,7 @@ fn two_services_of_one_backend_are_told_apart() {
             .outside
             .enter(|| UdpSocket::bind((any, 40_000)).unwrap())
             .unwrap();
-        socket
-            .set_read_timeout(Some(std::time::Duration::from_secs(3)))
-            .unwrap();
+        socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
         for _ in 0..3 {
             for place in [own, external, balancer] {
                 socket.send_to(b"who", place).unwrap();

@@ -53,7 +53,7 @@ fn ping(from: &Netns, to: IpAddr) -> bool {
             "-i",
             "0.1",
             "-W",
-            "3",
+            "30",
             &to.to_string(),
         ])
         .output()

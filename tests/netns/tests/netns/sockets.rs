@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
 use std::sync::Arc;
-use std::time::Duration;
 
 use skep_abi::Metric;
 use skep_netmodel::{Backend, BackendState, Change, Protocol};
 use skep_netns::{
-    NODE, POD_PORT, World, ask_udp, call_tcp, cluster_ip, counter, node_port, service, udp_socket,
+    NODE, POD_PORT, REPLY_TIMEOUT, World, ask_udp, call_tcp, cluster_ip, counter, node_port,
+    service, udp_socket,
 };
 
 const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 10), 80);
@@ -265,9 +265,7 @@ fn ipv6_sockets_reach_services_by_mapped_addresses() {
         .unwrap();
     assert_eq!(stream.peer_addr().unwrap(), mapped);
     for socket in [&unconnected, &connected] {
-        socket
-            .set_read_timeout(Some(Duration::from_secs(3)))
-            .unwrap();
+        socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
     }
     unconnected.send_to(b"who", mapped).unwrap();
     assert_eq!(unconnected.recv_from(&mut [0; 64]).unwrap().1, mapped);

@@ -8,7 +8,8 @@ use std::time::Duration;
 use skep_abi::Metric;
 use skep_netmodel::{Backend, Protocol};
 use skep_netns::{
-    Cluster, POD_PORT, Setup, backend, call_at, cluster_ip, datagrams_at, node_port, service,
+    Cluster, POD_PORT, REPLY_TIMEOUT, Setup, backend, call_at, cluster_ip, datagrams_at, node_port,
+    service,
 };
 use skep_testkit::wait_until;
 
@@ -70,9 +71,7 @@ fn connections_and_datagrams_spread_over_all_backends() {
             let socket = from
                 .enter(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).unwrap())
                 .unwrap();
-            socket
-                .set_read_timeout(Some(Duration::from_secs(3)))
-                .unwrap();
+            socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
             for _ in 0..3 {
                 socket.send_to(b"who", VIP).unwrap();
                 assert_eq!(socket.recv_from(&mut [0; 64]).unwrap().1, VIP);
