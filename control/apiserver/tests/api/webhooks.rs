@@ -5,7 +5,7 @@ mod calls;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -119,9 +119,10 @@ impl Hooks {
             }
             "nonsense" => return "<html>".to_owned(),
             "stranger" => json!({"uid": "other", "allowed": true}),
+            // Denies, so that a request only succeeds if the API server has stopped waiting.
             "slow" => {
                 tokio::time::sleep(SOON).await;
-                json!({"uid": uid, "allowed": true})
+                json!({"uid": uid, "allowed": false})
             }
             "wait" => {
                 self.released.notified().await;
