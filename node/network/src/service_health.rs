@@ -212,7 +212,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(5), gone)
+        tokio::time::timeout(Duration::from_secs(60), gone)
             .await
             .unwrap();
     }

@@ -3,7 +3,6 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::{SinkExt, StreamExt};
 use http::{HeaderMap, Request, Response, StatusCode};
@@ -650,8 +649,6 @@ async fn a_websocket_log_is_binary_or_base64() {
         socket.send(Message::Ping("alive".into())).await.unwrap();
         let closed =
             async { while !matches!(socket.next().await, Some(Ok(Message::Close(_))) | None) {} };
-        tokio::time::timeout(Duration::from_secs(10), closed)
-            .await
-            .unwrap();
+        tokio::time::timeout(SOON, closed).await.unwrap();
     }
 }

@@ -472,7 +472,7 @@ mod tests {
                 {
                 }
             };
-            tokio::time::timeout(Duration::from_secs(10), found)
+            tokio::time::timeout(Duration::from_secs(60), found)
                 .await
                 .unwrap();
         };

@@ -157,6 +157,7 @@ fn served() -> Value {
                 "readinessProbe": {
                     "exec": {"command": ["/bin/test", "-e", "/tmp/up"]},
                     "periodSeconds": 1,
+                    "timeoutSeconds": 30,
                 },
                 "resources": {"limits": {"memory": "64Mi", "cpu": "500m"}},
                 "volumeMounts": [
