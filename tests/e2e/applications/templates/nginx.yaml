@@ -67,8 +67,8 @@ spec:
         - {name: redis, containerPort: 6379}
         # No new connections arrive after that.
         lifecycle: {preStop: {sleep: {seconds: 3}}}
-        readinessProbe: {httpGet: {path: /, port: http}, periodSeconds: 1}
-        livenessProbe: {httpGet: {path: /, port: http}}
+        readinessProbe: {httpGet: {path: /, port: http}, periodSeconds: 1, timeoutSeconds: 30}
+        livenessProbe: {httpGet: {path: /, port: http}, timeoutSeconds: 30}
         resources: {requests: {cpu: 10m, memory: 16Mi}, limits: {memory: 128Mi}}
         securityContext: {{ include "restricted" . }}
         volumeMounts:

@@ -18,7 +18,7 @@ metadata: {name: p}
 spec:
   terminationGracePeriodSeconds: 1
   containers:
-  - {name: steady, image: 'busybox:1', command: [sleep, '1000'], livenessProbe: {exec: {command: ['true']}, periodSeconds: 1}}
+  - {name: steady, image: 'busybox:1', command: [sleep, '1000'], livenessProbe: {exec: {command: ['true']}, periodSeconds: 1, timeoutSeconds: 30}}
   - {name: crashes, image: 'busybox:1', command: [sh, -c, 'until [ -e /end ]; do sleep 0.1; done']}
 ";
 

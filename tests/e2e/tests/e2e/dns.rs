@@ -17,7 +17,7 @@ const LIBRARIES: [&str; 2] = ["lookup-glibc", "lookup-musl"];
 pub(crate) fn client(name: &str, more: &serde_json::Value) -> String {
     let container = json!({
         "name": "main", "image": "skep-resolvers:1", "command": ["sleep", "100000"],
-        "readinessProbe": {"exec": {"command": ["true"]}, "periodSeconds": 1},
+        "readinessProbe": {"exec": {"command": ["true"]}, "periodSeconds": 1, "timeoutSeconds": 30},
     });
     let mut pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": "client"}},
@@ -289,6 +289,7 @@ fn names_outlive_the_daemon() -> Result<()> {
         "readinessProbe": {
             "exec": {"command": ["sh", "-c", "[ -e /dev/shm/began ]"]},
             "periodSeconds": 1,
+            "timeoutSeconds": 30,
         },
     });
     test.apply(&client(

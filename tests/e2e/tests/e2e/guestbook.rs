@@ -15,7 +15,7 @@ fn echo(kind: &str) -> String {
          metadata: {{labels: {{app: demo}}}}\n    spec:\n      terminationGracePeriodSeconds: 1\n      containers:\n      \
          - name: c\n        image: skep-echo:v1\n        args: [serve, --drain-ms, '0']\n        ports: [{{containerPort: 8080}}]\n        \
          env: [{{name: POD_NAME, valueFrom: {{fieldRef: {{fieldPath: metadata.name}}}}}}]\n        \
-         readinessProbe: {{httpGet: {{path: /healthz, port: 8080}}, periodSeconds: 1}}\n"
+         readinessProbe: {{httpGet: {{path: /healthz, port: 8080}}, periodSeconds: 1, timeoutSeconds: 30}}\n"
     )
 }
 

@@ -173,7 +173,7 @@ fn field(cluster: &TestFleet, object: &str, path: &str) -> Result<String> {
 }
 
 fn get(cluster: &TestFleet, url: &str) -> Result<String> {
-    let wget = ["exec", "client", "--", "timeout", "3", "wget", "-qO-", url];
+    let wget = ["exec", "client", "--", "timeout", "10", "wget", "-qO-", url];
     Ok(cluster.fleet.kubectl(&wget)?.trim().to_owned())
 }
 

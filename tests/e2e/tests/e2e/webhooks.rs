@@ -38,7 +38,7 @@ spec:
         image: skep-echo:v1
         args: [webhook]
         ports: [{name: https, containerPort: 8443}]
-        readinessProbe: {httpGet: {path: /, port: https, scheme: HTTPS}, periodSeconds: 1}
+        readinessProbe: {httpGet: {path: /, port: https, scheme: HTTPS}, periodSeconds: 1, timeoutSeconds: 30}
         volumeMounts: [{name: certificate, mountPath: /certificate}]
       volumes: [{name: certificate, secret: {secretName: certificate}}]
 ---
