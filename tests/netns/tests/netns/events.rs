@@ -373,6 +373,7 @@ fn retransmits_count_for_the_service() {
         &[backend],
     );
     world.datapath().apply_services(&[change]).unwrap();
+    let began = Instant::now();
     let connect = || TcpStream::connect_timeout(&slow.into(), Duration::from_millis(1_500));
     let streams = world.pods[0]
         .netns
@@ -396,5 +397,7 @@ fn retransmits_count_for_the_service() {
     let rows = world.datapath().inspect().service_stats().unwrap();
     let row = rows.iter().find(|row| row.service == "test/slow").unwrap();
     let slowest = row.latency.iter().rfind(|(_, count)| *count > 0).unwrap();
-    assert!((500_000..8_000_000).contains(&slowest.0), "{row:?}");
+    // No connection can have taken longer than the test, however slow the host is.
+    let possible_us = 500_000..=began.elapsed().as_micros();
+    assert!(possible_us.contains(&u128::from(slowest.0)), "{row:?}");
 }
