@@ -297,7 +297,8 @@ async fn keys_are_deleted_when_their_lease_expires() {
         .store
         .change_lease(LeaseOp::Grant {
             id: 7,
-            ttl_s: 1,
+            // The keys must be attached before the lease expires, even on a busy host.
+            ttl_s: 10,
             renewal: 1,
         })
         .await
