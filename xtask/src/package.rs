@@ -276,7 +276,7 @@ impl<'a> Packer<'a> {
         put(&root.join("DEBIAN/control"), control, 0o644)?;
         put(&root.join("DEBIAN/postinst"), POSTINST, 0o755)?;
         put(&root.join("DEBIAN/prerm"), PRERM, 0o755)?;
-        let name = format!("skep_{}_{}.deb", self.package_version(), self.arch.name());
+        let name = format!("skep_{}_{}.deb", self.version, self.arch.name());
         let mut dpkg = Command::new("dpkg-deb");
         dpkg.args([
             "--root-owner-group",
@@ -296,11 +296,7 @@ impl<'a> Packer<'a> {
             .replace("@POSTINST@", &POSTINST.replace('%', "%%"))
             .replace("@PRERM@", &PRERM.replace('%', "%%"));
         put(&top.join("skep.spec"), spec, 0o644)?;
-        let name = format!(
-            "skep-{}-1.{}.rpm",
-            self.package_version(),
-            self.arch.machine()
-        );
+        let name = format!("skep-{}-1.{}.rpm", self.version, self.arch.machine());
         let mut rpm = Command::new("rpmbuild");
         rpm.args([
             "--quiet",
@@ -346,7 +342,8 @@ impl<'a> Packer<'a> {
         shell::run(tar.arg("--directory").arg(&root).args(parts)).map(|()| name)
     }
 
-    /// For dpkg and RPM, only a tilde sorts before the release.
+    /// For dpkg and RPM, only a tilde sorts before the release. File names keep the hyphen,
+    /// because GitHub renames a release's files that have a tilde.
     fn package_version(&self) -> String {
         self.version.replacen('-', "~", 1)
     }
