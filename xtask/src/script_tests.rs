@@ -1,4 +1,4 @@
-//! Tests of the script `./x`.
+//! Tests of the script `./x`, and of the install script.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -75,6 +75,12 @@ fn checkouts_that_share_a_cache_run_their_own_code() -> Result<()> {
     run("first")?;
     assert_eq!(built()?, before, "the same checkout was compiled again");
     Ok(())
+}
+
+#[test]
+fn the_install_script_installs_only_what_it_has_verified() -> Result<()> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/install-script.sh");
+    stdout(Command::new("sh").arg(script)).map(drop)
 }
 
 /// Commands that describe a suitable Debian host without packages. `apt-get install` ends the run.
