@@ -130,11 +130,7 @@ pub(crate) fn static_binaries(arch: Arch, profile: Profile) -> Result<PathBuf> {
 /// The same for any of the workspace's binaries.
 pub(crate) fn link_statically(arch: Arch, profile: Profile, names: &[&str]) -> Result<PathBuf> {
     let target = arch.target();
-    let sysroot = PathBuf::from(read(Command::new("rustc").arg("--print=sysroot"))?.trim())
-        .join("lib/rustlib");
-    if !sysroot.join(&target).exists() {
-        shell::run(Command::new("rustup").args(["target", "add", &target]))?;
-    }
+    let sysroot = ensure_target(&target)?;
     // RocksDB's crate asks for the shared C++ library. The linker looks here first.
     let libraries = paths::cache().join("static").join(arch.name());
     fs::create_dir_all(&libraries)?;
@@ -186,6 +182,16 @@ pub(crate) fn link_statically(arch: Arch, profile: Profile, names: &[&str]) -> R
         || shell::run(&mut command),
     )?;
     Ok(static_dir(arch, profile))
+}
+
+/// Installs Rust's standard library for a target. Returns the directory that has all targets.
+pub(crate) fn ensure_target(target: &str) -> Result<PathBuf> {
+    let sysroot = PathBuf::from(read(Command::new("rustc").arg("--print=sysroot"))?.trim())
+        .join("lib/rustlib");
+    if !sysroot.join(target).exists() {
+        shell::run(Command::new("rustup").args(["target", "add", target]))?;
+    }
+    Ok(sysroot)
 }
 
 fn library(arch: Arch, name: &str) -> Result<String> {

@@ -104,8 +104,8 @@ enum Verb {
     ///
     /// Example: ./x plugin --url $URL --out dist
     Plugin(plugin::Args),
-    /// Build a release: the packages for amd64 and arm64, a Helm chart, an SBOM, notes and
-    /// checksums.
+    /// Build a release: the packages for amd64 and arm64, kubectl-skep, a Helm chart, the install
+    /// script, an SBOM, notes and checksums.
     ///
     /// Example: ./x release --tag v0.3.0
     Release(release::Args),

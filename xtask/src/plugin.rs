@@ -9,12 +9,13 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::arch::Arch;
-use crate::paths;
 use crate::shell::{self, cargo, read};
 use crate::steps::step;
+use crate::{build, paths};
 
 pub(crate) const BINARY: &str = "kubectl-skep";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+const MANIFEST: &str = "skep.yaml";
 const BINARY_BYTES_MAX: u64 = 20_000_000;
 const SYSTEMS: [&str; 3] = ["darwin", "linux", "windows"];
 
@@ -34,14 +35,14 @@ pub(crate) struct Args {
 
 /// A binary, and its platform as Go names it.
 #[derive(Clone)]
-struct Binary {
+pub(crate) struct Binary {
     os: String,
     arch: String,
     path: PathBuf,
 }
 
 impl Binary {
-    fn parse(text: &str) -> Result<Self> {
+    pub(crate) fn parse(text: &str) -> Result<Self> {
         let (platform, path) = text.split_once('=').context("expected OS/ARCH=FILE")?;
         let (os, arch) = platform.split_once('/').context("expected OS/ARCH=FILE")?;
         ensure!(SYSTEMS.contains(&os), "OS must be one of {SYSTEMS:?}");
@@ -55,18 +56,37 @@ impl Binary {
             path: path.into(),
         })
     }
+
+    fn archive_name(&self) -> String {
+        format!("{BINARY}-{VERSION}-{}-{}.tar.gz", self.os, self.arch)
+    }
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     let binaries = match args.binary.as_slice() {
-        [] => vec![build()?],
+        [] => vec![compile(Arch::NATIVE)?],
         given => given.to_vec(),
     };
     let default_out = || paths::cache().join("packages");
     let out = args.out.clone().unwrap_or_else(default_out);
-    fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
+    for name in write(&binaries, Some(args.url.as_str()), &out)? {
+        println!("{}", out.join(name).display());
+    }
+    Ok(())
+}
 
-    let platforms = binaries.iter().map(|it| pack(it, &args.url, &out));
+/// Writes the archives, and their manifest if they have a URL. Returns the names of the files.
+pub(crate) fn write(binaries: &[Binary], url: Option<&str>, out: &Path) -> Result<Vec<String>> {
+    fs::create_dir_all(out).with_context(|| format!("create {}", out.display()))?;
+    let platforms = binaries
+        .iter()
+        .map(|it| pack(it, url.unwrap_or_default(), out));
+    let platforms = platforms.collect::<Result<Vec<_>>>()?;
+    let mut names: Vec<String> = binaries.iter().map(Binary::archive_name).collect();
+    if url.is_none() {
+        return Ok(names);
+    }
+
     let manifest = json!({
         "apiVersion": "krew.googlecontainertools.github.com/v1alpha2",
         "kind": "Plugin",
@@ -76,16 +96,27 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             "shortDescription": "Find out why a connection in a Skep cluster fails",
             "description": "Checks Services and policies, traces connections, and shows the flows \
                             and the eBPF maps of the nodes that run Skep.",
-            "platforms": platforms.collect::<Result<Vec<_>>>()?,
+            "platforms": platforms,
         },
     });
-    let path = out.join("skep.yaml");
-    fs::write(&path, serde_saphyr::to_string(&manifest)?)?;
-    println!("{}", path.display());
-    Ok(())
+    fs::write(out.join(MANIFEST), serde_saphyr::to_string(&manifest)?)?;
+    names.push(MANIFEST.to_owned());
+    Ok(names)
 }
 
-fn build() -> Result<Binary> {
+/// Builds the plugin for Linux. It is static, so it runs on any distribution.
+pub(crate) fn compile(arch: Arch) -> Result<Binary> {
+    let target = arch.target();
+    build::ensure_target(&target)?;
+    let mut flags = vec!["-Ctarget-feature=+crt-static".to_owned()];
+    if arch != Arch::NATIVE {
+        flags.push(format!("-Clinker={}", arch.tool("gcc")));
+    }
+    if arch == Arch::Arm64 {
+        // Keeps the GOT small: Debian's static glibc reaches only its first 32 KiB.
+        flags.push("-Crelocation-model=static".to_owned());
+    }
+
     // Without `--workspace`, so that it gets no feature that only the daemons need.
     let mut command = cargo();
     command.args([
@@ -94,11 +125,17 @@ fn build() -> Result<Binary> {
         "--profile=plugin",
         "--package=skep-net",
     ]);
-    step("compile the plugin", || shell::run(&mut command))?;
+    command.arg("--target").arg(&target);
+    command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\u{1f}"));
+    let name = format!("compile the plugin for {}", arch.name());
+    step(&name, || shell::run(&mut command))?;
+
+    let path = paths::target().join(&target).join("plugin").join(BINARY);
+    read(arch.command(&path).arg("--version")).context("run the plugin")?;
     Ok(Binary {
         os: "linux".to_owned(),
-        arch: Arch::NATIVE.name().to_owned(),
-        path: paths::target().join("plugin").join(BINARY),
+        arch: arch.name().to_owned(),
+        path,
     })
 }
 
@@ -118,14 +155,13 @@ fn pack(binary: &Binary, url: &str, out: &Path) -> Result<Value> {
     fs::set_permissions(copy, fs::Permissions::from_mode(0o755))?;
     fs::copy(paths::root().join("LICENSE"), work.path().join("LICENSE"))?;
 
-    let file = format!("{BINARY}-{VERSION}-{os}-{arch}.tar.gz");
+    let file = binary.archive_name();
     let archive = out.join(&file);
     let mut tar = Command::new("tar");
     tar.args(["--create", "--gzip", "--owner=0", "--group=0", "--mtime=@0"]);
     tar.arg("--file").arg(&archive);
     tar.arg("--directory").arg(work.path());
     shell::run(tar.args([&name, "LICENSE"]))?;
-    println!("{}", archive.display());
 
     let sum = read(Command::new("sha256sum").arg(&archive))?;
     Ok(json!({

@@ -10,11 +10,12 @@ use clap::ValueEnum as _;
 use crate::arch::Arch;
 use crate::build::{self, Profile};
 use crate::shell::{self, read};
-use crate::{package, paths, tools};
+use crate::{package, paths, plugin, tools};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const CARGO_SBOM: &str = "0.10.0";
 const CHART: &str = "skep-network";
+const INSTALL_SCRIPT: &str = include_str!("../../deploy/release/install.sh");
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -24,6 +25,14 @@ pub(crate) struct Args {
     /// Fail unless this tag names the version in Cargo.toml, e.g. v0.3.0.
     #[arg(long)]
     tag: Option<String>,
+    /// The URL of the directory from which users will download the files. Without it, there is no
+    /// manifest for krew, and install.sh needs SKEP_RELEASE_URL.
+    #[arg(long)]
+    url: Option<String>,
+    /// Also package this kubectl-skep for macOS or Windows, e.g. darwin/arm64=kubectl-skep. May be
+    /// repeated.
+    #[arg(long, value_name = "OS/ARCH=FILE", value_parser = plugin::Binary::parse)]
+    plugin: Vec<plugin::Binary>,
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
@@ -63,6 +72,14 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let helm = tools::HELM.directory()?.join("helm");
     tools::ensure_subcommand("cargo-sbom", CARGO_SBOM)?;
 
+    // The plugins go first, because they take minutes, and `skep` takes hours.
+    let mut plugins = args.plugin.clone();
+    for &arch in Arch::value_variants() {
+        plugins.push(plugin::compile(arch)?);
+    }
+    let url = args.url.as_deref();
+    let mut names = plugin::write(&plugins, url, &args.out)?;
+
     let binary = |&arch: &Arch| {
         Ok((
             arch,
@@ -73,12 +90,14 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         .iter()
         .map(binary)
         .collect::<Result<Vec<_>>>()?;
-    let mut names = package::pack(&binaries, 9, &args.out)?;
+    names.extend(package::pack(&binaries, 9, &args.out)?);
     names.extend([
         chart(&helm, &args.out)?,
         sbom(&args.out)?,
+        "install.sh".to_owned(),
         "NOTES.md".to_owned(),
     ]);
+    fs::write(args.out.join("install.sh"), install_script(url))?;
     fs::write(args.out.join("NOTES.md"), notes)?;
     package::write_checksums(&args.out, &names)
 }
@@ -90,6 +109,11 @@ fn notes<'a>(changelog: &'a str, version: &str) -> Option<&'a str> {
         .filter_map(|section| section.split_once('\n'));
     let (_, text) = sections.find(|(heading, _)| heading.split(' ').next() == Some(version))?;
     Some(text.trim()).filter(|text| !text.is_empty())
+}
+
+fn install_script(url: Option<&str>) -> String {
+    let script = INSTALL_SCRIPT.replace("@VERSION@", VERSION);
+    script.replace("@URL@", url.unwrap_or_default())
 }
 
 fn chart(helm: &Path, out: &Path) -> Result<String> {
@@ -132,6 +156,13 @@ mod tests {
             (notes(changelog, "0.2"), notes(changelog, "Unreleased")),
             (None, None)
         );
+    }
+
+    #[test]
+    fn the_install_script_names_its_release() {
+        let script = install_script(Some("http://localhost/v1"));
+        assert!(script.contains(&format!("\nversion='{VERSION}'\n")));
+        assert!(script.contains("\norigin='http://localhost/v1'\n"));
     }
 
     #[test]
