@@ -78,7 +78,7 @@ routedClusterIPs: true
 server: ""
 
 image:
-  # Import the release's image on each node, or push it to your registry.
+  # A published chart has its registry here. Otherwise, import the image on each node, or push it to your registry.
   repository: localhost/skep
   # Defaults to the chart's appVersion.
   tag: ""
