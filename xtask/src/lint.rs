@@ -15,6 +15,9 @@ use crate::{build, docs, ebpf, paths, tools};
 
 /// The oldest version of cargo-deny that is known to read deny.toml.
 const CARGO_DENY: &str = "0.19.0";
+/// Keep these versions equal to those in `.github/workflows/test.yaml`.
+const ACTIONLINT: &str = "1.7.12";
+const SHELLCHECK: &str = "0.11.0";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -42,6 +45,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     check("fmt", &|| fmt(args.fix));
     check("layout", &layout::check);
     check("docs", &|| docs::check(&paths::root()));
+    check("workflows", &workflows);
     if shell::is_ci() {
         check("eBPF objects", &ebpf::verify);
     }
@@ -78,6 +82,28 @@ fn fmt(fix: bool) -> Result<()> {
         shell::run(&mut command).context("run ./x lint --fix")?;
     }
     Ok(())
+}
+
+/// Checks the GitHub workflows, and the scripts of a release.
+fn workflows() -> Result<()> {
+    if shell::read(Command::new("micromamba").arg("--version")).is_err() {
+        say("installing actionlint requires micromamba; skipping the workflows");
+        return Ok(());
+    }
+    let prefix = paths::cache().join(format!("tools/actionlint-{ACTIONLINT}-{SHELLCHECK}"));
+    let actionlint = prefix.join("bin/actionlint");
+    let shellcheck = prefix.join("bin/shellcheck");
+    if !actionlint.exists() {
+        let packages = [
+            format!("actionlint=={ACTIONLINT}"),
+            format!("shellcheck=={SHELLCHECK}"),
+        ];
+        tools::conda(&prefix, &packages.each_ref().map(String::as_str))?;
+    }
+
+    shell::run(Command::new(actionlint).arg("-shellcheck").arg(&shellcheck))?;
+    let scripts = ["deploy/release/install.sh", "deploy/release/publish.sh"];
+    shell::run(Command::new(shellcheck).args(scripts))
 }
 
 fn clippy() -> Result<()> {
