@@ -11,8 +11,9 @@ use super::catalog::{BENCHMARKS, Benchmark};
 use super::record;
 
 const PAGE: &str = "docs/results/benchmarks.md";
-const START: &str = "<!-- results: `./x docs` writes this part. -->\n";
-const END: &str = "<!-- results: end -->\n";
+/// The names of the parts of a page that are generated.
+const RESULTS: &str = "results";
+const PLOT: &str = "plot";
 
 /// A row of the README's table.
 struct Headline {
@@ -133,34 +134,47 @@ fn outdated(root: &Path) -> Result<Vec<(PathBuf, String)>> {
         runs.push((benchmark, run));
     }
     let build = builds(&runs)?;
-    files.push(replaced(root.join(PAGE), &format!("{build}{sections}"))?);
+    files.push(replaced(
+        root.join(PAGE),
+        &[(RESULTS, format!("{build}{sections}"))],
+    )?);
     // The README is about dispatch, so other results alone do not replace its text.
     if let Some((_, dispatch)) = runs
         .iter()
         .find(|(benchmark, _)| benchmark.name == "dispatch")
     {
-        let plot = draw_plots(dispatch)?.into_iter().next();
-        let plot = plot.map(|(plot, _)| {
-            format!(
-                "![{}](docs/results/dispatch/{}.svg)\n\n",
-                plot.title, plot.name
-            )
-        });
         let text = format!(
-            "{}{}\n\
+            "{}\n\
              The first five rows are with 10,000 Services. A speedup above 1 means that Skep is \
              faster, and `≈` marks one within the noise.\n\
-             Speedups are computed round by round. All hosts were network namespaces on one \
-             machine with {} CPUs.\n{build}\n{}See [all results]({PAGE}) and their method.\n",
-            plot.unwrap_or_default(),
+             Speedups are computed round by round.\n{build}\n{}See [all results]({PAGE}) and their method.\n",
             headlines(&runs),
-            dispatch.host.cpus,
             losses(&runs),
         );
-        files.push(replaced(root.join("README.md"), &text)?);
+        let parts = [(PLOT, first_plot(dispatch)?), (RESULTS, text)];
+        files.push(replaced(root.join("README.md"), &parts)?);
     }
     files.retain(|(path, text)| fs::read_to_string(path).ok().as_ref() != Some(text));
     Ok(files)
+}
+
+/// The plot on the README's first screen, and how it was measured.
+fn first_plot(dispatch: &Results) -> Result<String> {
+    let plots = draw_plots(dispatch)?;
+    let (plot, _) = plots.first().context("dispatch has no plot")?;
+    let agent = dispatch.host.tools.get("cilium-agent");
+    let cilium = agent.and_then(|it| it.split(' ').nth(1));
+    let cilium = cilium.map(|version| format!(" and Cilium {version}"));
+    Ok(format!(
+        "![{}](docs/results/dispatch/{}.svg)\n\n\
+         Measured with Skep {}{}. All hosts were network namespaces on one machine with {} CPUs, \
+         so no real NIC was involved.\n",
+        plot.title,
+        plot.name,
+        dispatch.version,
+        cilium.unwrap_or_default(),
+        dispatch.host.cpus,
+    ))
 }
 
 /// Names the builds of the runs, and the benchmarks that have none.
@@ -300,13 +314,24 @@ fn kind(run: &Results, row: &Row) -> &'static str {
     }
 }
 
-/// A file with `text` between its marks.
-fn replaced(path: PathBuf, text: &str) -> Result<(PathBuf, String)> {
-    let old = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
-    let parts = old.split_once(START).zip(old.split_once(END));
-    let ((before, _), (_, after)) =
-        parts.with_context(|| format!("{} needs the lines\n{START}{END}", path.display()))?;
-    Ok((path, format!("{before}{START}\n{text}\n{END}{after}")))
+/// A file in which each text is between the marks of its part.
+fn replaced(path: PathBuf, parts: &[(&str, String)]) -> Result<(PathBuf, String)> {
+    let mut page = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+    for (part, text) in parts {
+        let [start, end] = marks(part);
+        let ends = page.split_once(&start).zip(page.split_once(&end));
+        let ((before, _), (_, after)) =
+            ends.with_context(|| format!("{} needs the lines\n{start}{end}", path.display()))?;
+        page = format!("{before}{start}\n{text}\n{end}{after}");
+    }
+    Ok((path, page))
+}
+
+fn marks(part: &str) -> [String; 2] {
+    [
+        format!("<!-- {part}: `./x docs` writes this part. -->\n"),
+        format!("<!-- {part}: end -->\n"),
+    ]
 }
 
 #[cfg(test)]
@@ -315,6 +340,13 @@ mod tests {
 
     use super::*;
     use crate::bench::catalog::find;
+
+    fn write_pages(root: &Path) {
+        let page = [PLOT, RESULTS].map(|part| marks(part).join("by hand\n"));
+        for name in [PAGE, "README.md"] {
+            fs::write(root.join(name), page.concat()).unwrap();
+        }
+    }
 
     fn measure(root: &Path, name: &str, digest: &str) {
         let mut run = Results::begin("skep-bench", name, "?");
@@ -346,9 +378,7 @@ mod tests {
         let text = |name: &str| fs::read_to_string(root.join(name)).unwrap();
         measure(root, "api", "sha256:a");
         assert!(text("docs/results/api/results.json").contains("[8.0,8.0,"));
-        for name in [PAGE, "README.md"] {
-            fs::write(root.join(name), format!("{START}by hand\n{END}")).unwrap();
-        }
+        write_pages(root);
         assert!(check(root).unwrap_err().to_string().contains("api/get.svg"));
         write(root).unwrap();
         check(root).unwrap();
@@ -380,9 +410,7 @@ mod tests {
         let text = |name: &str| fs::read_to_string(root.join(name)).unwrap();
         measure(root, "api", "sha256:a");
         measure(root, "dispatch", "sha256:dev");
-        for name in [PAGE, "README.md"] {
-            fs::write(root.join(name), format!("{START}{END}")).unwrap();
-        }
+        write_pages(root);
         write(root).unwrap();
 
         for page in [text(PAGE), text("README.md")] {
