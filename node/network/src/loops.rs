@@ -81,7 +81,7 @@ const LOOPS: &[Loop] = &[
     Loop::new("foreign-pods", PROXY, start_foreign_pods),
     Loop::new("traffic", ALL, start_traffic),
     Loop::new("flow-counts", ALL, start_flow_counts),
-    Loop::new("flow-export", POLICY, start_flow_export),
+    Loop::new("flow-export", ALL, start_flow_export),
     Loop::new("dns", &[Mode::Node], start_dns),
     // Last, so that every reader of the replica is registered before the first objects arrive.
     Loop::new("watches", &[Network, Chained], start_watches),
