@@ -85,6 +85,8 @@ flags! {
         /// The host may have multipath routes, and its kernel spreads IPv4 flows over them only if
         /// a lookup has no source address (ADR 84).
         const MULTIPATH_WITHOUT_SOURCE = 1 << 25;
+        /// `LOCAL_SERVERS` has entries.
+        const LOCAL_SERVERS = 1 << 26;
     }
 }
 

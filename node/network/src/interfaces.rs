@@ -14,6 +14,7 @@ use skep_observe::{Difference, Inspector, Verify};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::mode::Mode;
 use crate::node_ports::NodePorts;
 use crate::options::Options;
 
@@ -30,7 +31,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Without the daemon, they then look up the route of each flow again.
 const ROUTE_LEASE: Duration = Duration::from_secs(10);
 const RENEW_AFTER: Duration = Duration::from_secs(4);
-/// The interval at which a service proxy looks for servers that are bound to a cluster IP.
+/// The interval at which the daemon looks for servers that are bound to a cluster IP.
 const LOCAL_SERVERS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The node's external interfaces.
@@ -46,6 +47,8 @@ pub struct Interfaces {
     addresses: watch::Sender<Vec<IpAddr>>,
     /// Set for a service proxy.
     node_ports: Option<NodePorts>,
+    /// Whether a server may take a cluster IP. In Skep's own clusters, the daemon is the DNS cache.
+    has_local_servers: bool,
 }
 
 impl Interfaces {
@@ -78,7 +81,11 @@ impl Interfaces {
             pod_cidrs,
             ..
         } = options;
-        Self::open_with(datapath, interfaces, node_ips, pod_cidrs, node_ports).await
+        let opened = Self::open_with(datapath, interfaces, node_ips, pod_cidrs, node_ports).await?;
+        Ok(Self {
+            has_local_servers: options.mode != Mode::Node,
+            ..opened
+        })
     }
 
     async fn open_with(
@@ -101,6 +108,7 @@ impl Interfaces {
             has_pods,
             addresses: watch::Sender::default(),
             node_ports,
+            has_local_servers: false,
         };
 
         let existing = interfaces.uplinks.subscribe().borrow().clone();
@@ -143,7 +151,7 @@ impl Interfaces {
         tokio::select! {
             () = self.apply_changes(stop) => {}
             Some(()) = inheriting => {}
-            () = self.follow_local_servers(), if node_ports.is_some() => {}
+            () = self.follow_local_servers(), if self.has_local_servers => {}
             () = self.renew_route_lease() => {}
         }
     }

@@ -144,7 +144,7 @@ pub fn deferral<T: FrontendTables, S: Socket>(
     if config.flags.contains(ConfigFlags::INHERITS) && is_udp && socket.is_inherited(flow) {
         return Deferral::Inherited;
     }
-    if config.flags.contains(ConfigFlags::FOREIGN) && socket.has_local_server(flow) {
+    if config.flags.contains(ConfigFlags::LOCAL_SERVERS) && socket.has_local_server(flow) {
         return Deferral::LocalServer;
     }
 

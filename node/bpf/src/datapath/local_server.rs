@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 
-use skep_abi::{Be16, LOCAL_SERVERS, PROTO_TCP, PROTO_UDP, SVC, SvcKey};
+use skep_abi::{Be16, ConfigFlags, LOCAL_SERVERS, PROTO_TCP, PROTO_UDP, SVC, SvcKey};
 
 use crate::datapath::Datapath;
 use crate::error::{Context as _, Error};
@@ -41,7 +41,14 @@ impl Datapath {
 
         let table = &kernel.maps[LOCAL_SERVERS];
         table.retain(|key| servers.contains(key))?;
-        servers.iter().try_for_each(|key| table.put(key, &1))
+        servers.iter().try_for_each(|key| table.put(key, &1))?;
+
+        let has_servers = !servers.is_empty();
+        let flags = self.state().config.flags;
+        if flags.contains(ConfigFlags::LOCAL_SERVERS) != has_servers {
+            self.set_flag(ConfigFlags::LOCAL_SERVERS, has_servers)?;
+        }
+        Ok(())
     }
 }
 

@@ -185,6 +185,7 @@ fn write_config(
     let kept = ConfigFlags::CUSTOM_ROUTING
         | ConfigFlags::DEBUG
         | ConfigFlags::EGRESS
+        | ConfigFlags::LOCAL_SERVERS
         | ConfigFlags::MULTIPATH_WITHOUT_SOURCE
         | ConfigFlags::NODE_POLICY
         | bypass_flags(Pods::of(options).bypass())

@@ -306,13 +306,24 @@ fn a_server_that_is_bound_to_a_cluster_ip_of_the_node_gets_its_port() {
         datapath.serve(pods, &per_packet)?;
         disable_kube_proxy_rules()
     });
+    assert_local_server_gets_its_port(&world);
+}
+
+#[test]
+fn such_a_server_also_gets_its_port_in_the_own_pod_network() {
+    let world = World::new(3);
+    set_backends(&world, &[world.backends()[2]]);
+    assert_local_server_gets_its_port(&world);
+}
+
+fn assert_local_server_gets_its_port(world: &World) {
     // With a wider scope, it would be the source of the node's packets to pods.
     let address = VIP.ip().to_string();
     world
         .node
         .ip(&["addr", "add", &address, "dev", "lo", "scope", "host"])
         .unwrap();
-    let sync = |addresses: &[IpAddr]| on_node(&world, |it, _| it.sync_local_servers(addresses));
+    let sync = |addresses: &[IpAddr]| on_node(world, |it, _| it.sync_local_servers(addresses));
     let assigned = [IpAddr::V4(*VIP.ip())];
     let clients = [&world.pods[0].netns, &world.pods[1].netns, &world.node];
     let by_tcp = || clients.map(|from| call_at(from, VIP.into()).unwrap().0);
@@ -337,8 +348,11 @@ fn a_server_that_is_bound_to_a_cluster_ip_of_the_node_gets_its_port() {
     );
     sync(&assigned);
     for from in clients {
-        udp_socket(from).send_to(b"query", VIP).unwrap();
-        assert_eq!(cache.recv(&mut [0; 16]).unwrap(), 5);
+        let socket = udp_socket(from);
+        socket.send_to(b"query", VIP).unwrap();
+        let (_, client) = cache.recv_from(&mut [0; 16]).unwrap();
+        cache.send_to(b"answer", client).unwrap();
+        assert_eq!(socket.recv_from(&mut [0; 16]).unwrap(), (6, VIP.into()));
     }
     assert_eq!(by_tcp(), ["pod2"; 3]);
 

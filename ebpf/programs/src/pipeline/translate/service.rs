@@ -311,7 +311,7 @@ fn needs_decision(cx: &Context, picks_up: bool) -> Result<bool, Stop> {
 
 #[global]
 fn open_local(packet: impl AnyPacket, cx: &mut Context) -> Step {
-    if cx.is_on(ConfigFlags::FOREIGN) && has_local_server(&cx.flow.tuple) {
+    if cx.is_on(ConfigFlags::LOCAL_SERVERS) && has_local_server(&cx.flow.tuple) {
         return Ok(());
     }
     match decide_packet(packet, cx, Client::Local, screen_missing) {
