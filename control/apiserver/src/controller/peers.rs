@@ -82,6 +82,8 @@ struct Published {
     port_name: &'static str,
     port: u16,
     is_ipv4: bool,
+    /// Whether its last endpoint stays, even if that server stops.
+    keeps_last: bool,
 }
 
 impl Peers {
@@ -291,6 +293,7 @@ impl Peers {
             port_name: "https",
             port,
             is_ipv4,
+            keeps_last: true,
         };
         self.publish_service(&api, &live, own).await?;
         for port in ComponentPort::ALL {
@@ -302,6 +305,7 @@ impl Peers {
                 port_name,
                 port: port.port,
                 is_ipv4,
+                keeps_last: false,
             };
             let own = own.filter(|_| self.component_ports.contains(&port));
             if let Err(error) = self.publish_service(&service, &live, own).await {
@@ -340,7 +344,11 @@ impl Peers {
         // The object with the right addresses. `None` if it is up to date.
         let changed = |it: &T| {
             let listed = it.addresses(service.port);
-            let wanted = listed.intersection(live).copied().chain(own).collect();
+            let wanted = BTreeSet::from_iter(listed.intersection(live).copied().chain(own));
+            // The other live Leases may be of servers that have just withdrawn too.
+            if wanted.is_empty() && service.keeps_last {
+                return None;
+            }
             (listed != wanted).then(|| T::listing(it.metadata().clone(), &wanted, service))
         };
         let target = Target {

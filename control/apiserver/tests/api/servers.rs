@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Namespace, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::Client;
@@ -87,6 +88,21 @@ async fn the_service_kubernetes_lists_live_servers() {
         endpoints(&client).await,
         BTreeSet::from(["192.0.2.1".to_owned()])
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_endpoint_stays_if_all_servers_stop_at_once() {
+    let (first, second) = pair().await;
+    let [client, _] = clients(&first, &second);
+    eventually("both have a Lease", async || {
+        let leases = Api::<Lease>::namespaced(client.clone(), "kube-system");
+        let all = leases.list(&ListParams::default()).await.unwrap();
+        all.items.len() == 2
+    })
+    .await;
+
+    tokio::join!(first.api.withdraw(), second.withdraw());
+    assert_ne!(endpoints(&client).await, BTreeSet::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]
