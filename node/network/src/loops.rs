@@ -730,7 +730,8 @@ mod tests {
     #[test]
     fn a_service_proxy_runs_only_the_loops_for_services() {
         let expected = "conntrack floods stale-sockets outliers interfaces xdp firewall takeover \
-                        lifecycle stand-in health services foreign-pods traffic flow-counts";
+                        lifecycle stand-in health services foreign-pods traffic flow-counts \
+                        flow-export";
         assert_eq!(names(Observe).join(" "), expected);
 
         let mut added = names(ServiceProxy);
@@ -742,7 +743,7 @@ mod tests {
     fn the_chained_mode_is_a_service_proxy_with_policies_and_flows() {
         let mut added = names(Chained);
         added.retain(|name| !names(ServiceProxy).contains(name));
-        let expected = "events network-policy chained-pods flow-export watches";
+        let expected = "events network-policy chained-pods watches";
         assert_eq!(added.join(" "), expected);
     }
 
