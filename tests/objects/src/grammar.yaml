@@ -101,6 +101,7 @@ annotations:
       - {load-balancer-ips: <addresses>, load-balancer-sharing-key: <name>}
   - {kinds: [Pod], prefix: service.skep.io/, groups: [{weight: <number>}]}
   - {kinds: [EndpointSlice], prefix: service.skep.io/, groups: [{weights: <weights>}]}
+  - {kinds: [EndpointSlice], prefix: network.skep.io/, groups: [{remote: <any>}]}
   - {kinds: [Pod, Namespace], prefix: network.skep.io/, groups: [{service-translation: socket|packet|<any>}, {wait-for-nodes: <boolean>}]}
   - {kinds: [NetworkPolicy, ClusterNetworkPolicy, NodeNetworkPolicy], prefix: network.skep.io/, groups: [{audit: <boolean>}]}
   # Skep writes the rest itself, but a tenant can put them on its own objects.
