@@ -71,6 +71,8 @@ pub trait Socket: Sized {
     fn is_inherited(&self, flow: &Tuple) -> bool;
     /// Whether the destination is in `LOCAL_SERVERS`.
     fn has_local_server(&self, flow: &Tuple) -> bool;
+    /// Whether `LOCAL_SERVERS` has any port of an address.
+    fn has_local_server_at(&self, addr: &Ip) -> bool;
     /// [`Caller::recall`], for a UDP socket.
     fn recall(&self, call: &mut Call);
 
@@ -120,6 +122,13 @@ pub fn decide_call<T: Tables, S: Socket>(
         // Applications connect UDP sockets to learn their source address, and ping sockets have no
         // ports. Datagrams are refused when they are sent.
         Decision::ClosedPort if connects && proto != PROTO_TCP => Action::Pass(decision),
+        // The node's own clients of a local server have its address too, and must get its replies.
+        Decision::ClosedPort
+            if call.query.client == Client::HostSocket
+                && socket.has_local_server_at(&call.flow.dst) =>
+        {
+            Action::Pass(decision)
+        }
         Decision::NoBackend if connects && proto == PROTO_UDP => park(tables, call),
         _ => Action::Refuse(decision),
     }

@@ -650,6 +650,10 @@ impl Socket for TestSocket {
         false
     }
 
+    fn has_local_server_at(&self, _: &Ip) -> bool {
+        false
+    }
+
     fn recall(&self, _: &mut Call) {}
 }
 

@@ -32,7 +32,7 @@ use crate::table::activity::find_activity;
 use crate::table::backend::admit_backend;
 use crate::table::claim::drain_if_expired;
 use crate::table::inherited::is_inherited;
-use crate::table::service::{Services, has_local_server};
+use crate::table::service::{Services, has_local_server, has_local_server_at};
 
 const TRANSLATED: u32 = Metric::Connect as u32;
 const IPPROTO_MPTCP: u32 = 262;
@@ -282,6 +282,11 @@ impl Socket for CallingSocket {
     #[inline(always)]
     fn has_local_server(&self, flow: &Tuple) -> bool {
         has_local_server(flow)
+    }
+
+    #[inline(always)]
+    fn has_local_server_at(&self, addr: &Ip) -> bool {
+        has_local_server_at(addr)
     }
 
     #[inline(always)]

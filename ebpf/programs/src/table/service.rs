@@ -307,6 +307,12 @@ pub fn has_local_server(flow: &Tuple) -> bool {
     LOCAL_SERVERS.get_ptr(&SvcKey::destination(flow)).is_some()
 }
 
+/// Whether a server on the node is bound to any port of a cluster IP.
+#[global]
+pub fn has_local_server_at(addr: &Ip) -> bool {
+    LOCAL_SERVERS.get_ptr(&SvcKey::address(*addr)).is_some()
+}
+
 #[global]
 fn is_held(service: u32) -> bool {
     let until_ns = HOLDS.get(hold_row(service));

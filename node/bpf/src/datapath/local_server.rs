@@ -33,7 +33,10 @@ impl Datapath {
             for proto in [PROTO_TCP, PROTO_UDP] {
                 let listed = visit_listeners(proto, |listener| {
                     let bound = listener.address;
-                    servers.extend(cluster_ips.contains(&bound.ip()).then(|| key(bound, proto)));
+                    if cluster_ips.contains(&bound.ip()) {
+                        // The entry of the address lets replies reach the node's own clients.
+                        servers.extend([key(bound, proto), SvcKey::address(bound.ip().into())]);
+                    }
                 });
                 listed.context(|| "list the node's sockets".to_owned())?;
             }

@@ -304,6 +304,10 @@ impl Socket for NewSocket {
         self.local_servers.contains(&SvcKey::destination(flow))
     }
 
+    fn has_local_server_at(&self, addr: &Ip) -> bool {
+        self.local_servers.contains(&SvcKey::address(*addr))
+    }
+
     fn recall(&self, _call: &mut Call) {}
 
     fn deferral<T: FrontendTables>(&self, tables: &T, call: &Call, connects: bool) -> Deferral {
