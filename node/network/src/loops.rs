@@ -736,7 +736,8 @@ mod tests {
 
         let mut added = names(ServiceProxy);
         added.retain(|name| !names(Observe).contains(name));
-        assert_eq!(added.join(" "), "sleep activity activity-report");
+        let expected = "linked-clusters sleep activity activity-report";
+        assert_eq!(added.join(" "), expected);
     }
 
     #[test]
