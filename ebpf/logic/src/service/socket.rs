@@ -124,7 +124,8 @@ pub fn decide_call<T: Tables, S: Socket>(
         Decision::ClosedPort if connects && proto != PROTO_TCP => Action::Pass(decision),
         // The node's own clients of a local server have its address too, and must get its replies.
         Decision::ClosedPort
-            if call.query.client == Client::HostSocket
+            if !connects
+                && call.query.client == Client::HostSocket
                 && socket.has_local_server_at(&call.flow.dst) =>
         {
             Action::Pass(decision)
