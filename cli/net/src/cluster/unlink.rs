@@ -3,18 +3,24 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use k8s_openapi::api::core::v1::Service;
+use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt as _};
+use serde_json::json;
 use skep_multicluster::ClusterLink;
-use skep_netmodel::slice::Slice;
+use skep_netmodel::slice::{SOURCE_CLUSTER, Slice};
 use skep_netmodel::{ObjectName, Options, derived_name};
 
 use super::access;
 use super::member::{Member, PerContext, link_to, values_of};
 use crate::output::printer::warn;
-use crate::transport::api;
+use crate::transport::api::{self, answered};
+
+/// The time that nodes get to drop the backends whose slices are gone.
+const NODES_FOLLOW_WITHIN: Duration = Duration::from_secs(2);
 
 /// Arguments of `skep cluster unlink`.
 #[derive(clap::Args)]
@@ -60,6 +66,9 @@ pub(super) async fn run(kubeconfig: Option<&Path>, args: &Args) -> Result<ExitCo
     );
 
     for (member, peer) in &sides {
+        drain(member, peer).await?;
+    }
+    for (member, peer) in &sides {
         remove(member, peer).await?;
         println!(
             "{}: removed the link and the account for {peer}",
@@ -73,6 +82,33 @@ pub(super) async fn run(kubeconfig: Option<&Path>, args: &Args) -> Result<ExitCo
 pub(super) async fn remove(member: &Member, peer: &str) -> Result<()> {
     access::delete(&Api::<ClusterLink>::all(member.client.clone()), peer).await?;
     access::revoke(member, peer).await
+}
+
+/// Ends the imports from a peer while its routes remain. Otherwise, the last packets for its
+/// backends would take the default route, without the tunnel's encryption.
+async fn drain(member: &Member, peer: &str) -> Result<()> {
+    if link_to(&member.client, peer).await?.is_none() {
+        return Ok(());
+    }
+    let links = Api::<ClusterLink>::all(member.client.clone());
+    let patch = Patch::Merge(json!({"spec": {"namespaces": []}}));
+    let patched = answered(links.patch(peer, &PatchParams::default(), &patch)).await;
+    patched.with_context(|| format!("change the ClusterLink {peer} in {}", member.name))?;
+
+    let selector = format!("{SOURCE_CLUSTER}={peer}");
+    let drained = access::poll(async || {
+        let slices = api::list::<Slice>(&member.client, None, &selector).await?;
+        let has_imports = slices.iter().any(|it| it.linked_cluster() == Some(peer));
+        Ok((!has_imports).then_some(()))
+    });
+    if drained.await?.is_none() {
+        let name = &member.name;
+        warn(&format!(
+            "{name} still has backends in {peer}; unlinking anyway"
+        ));
+    }
+    tokio::time::sleep(NODES_FOLLOW_WITHIN).await;
+    Ok(())
 }
 
 /// Fails if a Service that uses linked clusters has ready backends only in `peer`.
