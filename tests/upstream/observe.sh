@@ -88,9 +88,12 @@ k exec client -- sh -c 'setsid sh -c "while :; do head -c 1000 /dev/zero; sleep 
 
 eventually is_settled
 docs Observe
+set_values "extraArgs={--flow-export-file=/var/lib/skep/flows.jsonl}"
+kubectl -n kube-system rollout status daemonset skep-network
 packet_path | diff "$work/before" -
 shows "kube-proxy serves 2 of 2 nodes" status
 check_names
+eventually on 1 grep -q observe/loopback /var/lib/skep/flows.jsonl
 shows "^observe/far +1 +0 +0 " service stats
 shows "UDP +observe/client .* -> kube-system/coredns" flows --since 1m
 
