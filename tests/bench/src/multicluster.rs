@@ -24,7 +24,8 @@ const METHOD: &str = "Two clusters are linked with the path `routed`, and all th
     `same-cluster` on another node. `connect_p50` is measured in a pod. `change_time` lasts from \
     the request that changes an EndpointSlice until a node port leads to the new backend.";
 const CONNECT_ROUNDS: usize = 9;
-const CONNECTIONS: &str = "2000";
+/// With more, the sockets in TIME-WAIT would make the last rounds search for free ports.
+const CONNECTIONS: &str = "1000";
 const CHANGE_ROUNDS: usize = 100;
 /// Lets the work that follows a change end before the next one.
 const CHANGE_PAUSE: Duration = Duration::from_millis(100);
@@ -34,6 +35,7 @@ const PODS: [&str; 2] = ["a", "b"];
 const WRITERS: usize = 8;
 const SETTLE: Duration = Duration::from_secs(20);
 const WITHIN: Duration = Duration::from_secs(120);
+const IMPORT_POLL_PAUSE: Duration = Duration::from_secs(45);
 const IMPORTED_WITHIN: Duration = Duration::from_mins(30);
 
 const SERVICES: &str = "/api/v1/namespaces/default/services";
@@ -75,7 +77,7 @@ pub(crate) async fn run(artifacts: &Artifacts, args: &Args, results: &mut Result
     let before = measure_changes(&outside, &mut subjects, 0, results.seed).await?;
     results.add(before);
 
-    import(&own, &subjects[1], args.imports).await?;
+    import([&own, &linked], &subjects[1], args.imports).await?;
     let after = measure_changes(&outside, &mut subjects, args.imports, results.seed).await?;
     results.add(after);
 
@@ -138,8 +140,9 @@ async fn measure_changes(
     Ok(world)
 }
 
-/// Exports Services with one endpoint each, and waits until `own` has imported them.
-async fn import(own: &Fleet, linked: &Subject, count: usize) -> Result<()> {
+/// Exports Services with one endpoint each, and waits until both clusters have imported them. A
+/// cluster imports its own exports too.
+async fn import(clusters: [&Fleet; 2], linked: &Subject, count: usize) -> Result<()> {
     let began = Instant::now();
     let add = async |number| {
         let name = format!("s{number}");
@@ -151,17 +154,20 @@ async fn import(own: &Fleet, linked: &Subject, count: usize) -> Result<()> {
     let added = stream::iter(0..count).map(add).buffer_unordered(WRITERS);
     added.try_collect::<()>().await?;
 
-    loop {
-        let status = own.skep(&["cluster", "status", "-o", "json"])?;
-        let imported = &serde_json::from_str::<Value>(&status)?[0]["endpoints"];
-        eprintln!("{imported} endpoints after {:.0?}", began.elapsed());
-        // The subject has one too.
-        if *imported == count + 1 {
-            return Ok(());
+    for cluster in clusters {
+        loop {
+            let names = cluster.kubectl(&["get", "serviceimports", "-o=name"])?;
+            let imported = names.lines().count();
+            eprintln!("{imported} imports after {:.0?}", began.elapsed());
+            // The subject is one too.
+            if imported > count {
+                break;
+            }
+            ensure!(began.elapsed() < IMPORTED_WITHIN, "not all were imported");
+            tokio::time::sleep(IMPORT_POLL_PAUSE).await;
         }
-        ensure!(began.elapsed() < IMPORTED_WITHIN, "not all were imported");
-        tokio::time::sleep(SETTLE).await;
     }
+    Ok(())
 }
 
 impl Subject {
