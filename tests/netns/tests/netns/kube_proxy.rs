@@ -37,6 +37,8 @@ const ANSWERS: &str = concat!(
 const DIFFERENCES: &str = include_str!("kube_proxy/differences.txt");
 /// Silent cells send their datagrams this many times more, after all others have answered.
 const QUIET_TICKS: u32 = 3;
+/// The wrong answers for which the nodes' state is printed.
+const REPORTED_MAX: usize = 3;
 
 #[test]
 fn services_differ_from_those_of_kube_proxy_only_as_listed() {
@@ -63,6 +65,9 @@ fn services_differ_from_those_of_kube_proxy_only_as_listed() {
         let is_due = |cell: &Cell| !expected[cell].contains(SILENCE);
         for (cell, answer) in observe(&cluster, routing, || sync_at("after"), is_due, QUIET_TICKS) {
             if !expected[&cell].split(" | ").any(|right| right == answer) {
+                if wrong.len() < REPORTED_MAX {
+                    report(&cluster, &cell);
+                }
                 wrong.insert(
                     cell,
                     format!(
@@ -95,6 +100,25 @@ fn the_documentation_has_the_same_differences() {
         .filter_map(|line| line.strip_prefix("## "))
         .collect();
     assert_eq!(documented[1..], listed);
+}
+
+/// Prints the nodes' counters, and their connections to the frontend of a cell.
+fn report(cluster: &Cluster, cell: &Cell) {
+    let frontend = stage::frontend(cluster, cell);
+    for node in &cluster.nodes {
+        let datapath = node.datapath();
+        let kernel = datapath.inspect();
+        eprintln!("{} at {}:", cell.join(" "), node.spec.name);
+        let counters = kernel.counters().unwrap();
+        for row in counters.iter().filter(|row| row.packets > 0) {
+            eprintln!("  {}: {}", row.metric.name(), row.packets);
+        }
+        let connections = kernel.connections().unwrap();
+        for row in connections.iter().filter(|row| row.before[1] == frontend) {
+            let (before, after) = (row.before, row.after);
+            eprintln!("  {} {before:?} => {after:?} {}", row.proto, row.state);
+        }
+    }
 }
 
 /// Applies the lines of `differences.txt`. Each must change an answer.
