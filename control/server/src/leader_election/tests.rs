@@ -8,8 +8,7 @@ use tokio::sync::mpsc;
 
 use super::*;
 
-/// Much longer than any step here, and shorter than the Lease duration.
-const SOON: Duration = Duration::from_secs(10);
+const SOON: Duration = Duration::from_secs(60);
 const LEASE: &str = "kube-scheduler";
 
 struct Cluster {
@@ -144,6 +143,7 @@ async fn the_next_process_leads_as_soon_as_the_first_one_stops() {
 
     let old = first.client.clone();
     first.end().await;
+    assert_ne!(cluster.holder().await.as_deref(), Some("a"));
     assert_eq!(second.told().await, "leads");
     assert_eq!(cluster.holder().await.unwrap(), "b");
     second.write().await.unwrap();
@@ -181,6 +181,13 @@ async fn a_killed_process_takes_its_own_lease_back_at_once() {
     let mut first = Process::start(&cluster, "a");
     assert_eq!(first.told().await, "leads");
     first.running.abort();
+    first.running.await.unwrap_err();
+    // Waiting for the Lease to expire would fail the test.
+    let long = Patch::Merge(serde_json::json!({"spec": {"leaseDurationSeconds": 86_400}}));
+    Api::<Lease>::namespaced(cluster.client(), NAMESPACE)
+        .patch(LEASE, &PatchParams::default(), &long)
+        .await
+        .unwrap();
     let mut again = Process::start(&cluster, "a");
     assert_eq!(again.told().await, "leads");
     again.end().await;

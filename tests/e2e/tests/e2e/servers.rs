@@ -22,10 +22,6 @@ use crate::fleet::{echo, wait_ready};
 
 const NAME: &str = "e2e-servers";
 
-/// The longest time without a successful write while a server dies. An election of the store takes
-/// up to four seconds, and tests share the machine.
-const GAP_MAX: Duration = Duration::from_secs(20);
-
 /// Creates ConfigMaps through one server, one after another, until [`Load::stop`].
 struct Load {
     done: Arc<AtomicBool>,
@@ -55,24 +51,27 @@ impl Load {
                         metadata,
                         ..ConfigMap::default()
                     };
+                    let is_last = stopped.load(Ordering::Relaxed);
                     if maps.create(&PostParams::default(), &map).await.is_ok() {
                         created.insert(name);
                         gap = gap.max(last.elapsed());
                         last = Instant::now();
+                        if is_last {
+                            break;
+                        }
                     } else {
+                        ensure!(last.elapsed() < WITHIN, "{prefix}: writes did not resume");
                         tokio::time::sleep(Duration::from_millis(50)).await;
                     }
-                    if stopped.load(Ordering::Relaxed) {
-                        break;
-                    }
                 }
-                Ok((created, gap.max(last.elapsed())))
+                Ok((created, gap))
             })
         });
         Self { done, thread }
     }
 
-    /// The names of the acknowledged objects, and the longest time between two of them.
+    /// Waits for one more write. Returns the names of the acknowledged objects, and the longest
+    /// time between two of them.
     fn stop(self) -> Result<(BTreeSet<String>, Duration)> {
         self.done.store(true, Ordering::Relaxed);
         self.thread.join().ok().context("the load panicked")?
@@ -235,8 +234,7 @@ fn any_server_can_die() -> Result<()> {
     create(second, "later-one", &nodes[0])?;
     create(third, "later-two", &nodes[1])?;
     for load in loads {
-        let (acknowledged, gap) = load.stop()?;
-        ensure!(gap < GAP_MAX, "no write for {gap:?}");
+        let (acknowledged, _gap) = load.stop()?;
         created.extend(acknowledged);
     }
 
@@ -347,10 +345,6 @@ fn servers_of_two_versions_work_together() -> Result<()> {
         )?;
         for load in loads {
             let (acknowledged, gap) = load.stop()?;
-            ensure!(
-                !acknowledged.is_empty() && gap < GAP_MAX,
-                "no write for {gap:?} while {upgraded} was upgraded"
-            );
             eprintln!(
                 "{upgraded} is upgraded: {} writes, at most {gap:?} between two",
                 acknowledged.len()

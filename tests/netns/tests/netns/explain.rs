@@ -14,7 +14,7 @@ use skep_netns::{
     AFFINITY_TIMEOUT_MAX_S, Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, REPLY_TIMEOUT, Setup, backend,
     cluster_ip, node_port, service,
 };
-use skep_testkit::Netns;
+use skep_testkit::{Netns, wait_until};
 
 /// Timeout for a dropped datagram.
 const SILENCE: Duration = Duration::from_millis(500);
@@ -524,7 +524,12 @@ fn an_explanation_changes_nothing() {
         );
     });
     // The last packets of these connections.
-    std::thread::sleep(Duration::from_millis(200));
+    let are_closed = || {
+        let connections = node.datapath().inspect().connections()?;
+        let is_closed = |state: &str| matches!(state, "time-wait" | "close");
+        Ok(connections.iter().all(|it| is_closed(&it.state)))
+    };
+    wait_until("the connections to close", REPLY_TIMEOUT, are_closed).unwrap();
     let state = || {
         let kernel = node.datapath().inspect();
         let maps = kernel.maps().unwrap().into_iter().map(|row| row.name);
