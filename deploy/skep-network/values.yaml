@@ -33,6 +33,8 @@ network:
   routing: vxlan
   # The tunnel's UDP port. A change interrupts pods' traffic between nodes until all have it.
   tunnelPort: 8472
+  # The MTU of the network between the nodes, if that is less than the MTU of their interfaces.
+  mtu: null
   # none, wireguard, or wireguard-permissive while you turn it on or off.
   encryption: none
   # As for kube-controller-manager. Nodes ignore pod CIDRs outside these ranges, and node addresses inside them.

@@ -25,7 +25,7 @@ use crate::config::{self, Config};
 use crate::health::NODE_HEALTH;
 
 /// The settings that must be the same on all machines of a cluster.
-const SHARED: [(&str, &str); 10] = [
+const SHARED: [(&str, &str); 11] = [
     ("server", "service-cidr"),
     ("server", "cluster-cidr"),
     ("server", "node-cidr-mask-size-ipv4"),
@@ -33,6 +33,7 @@ const SHARED: [(&str, &str); 10] = [
     ("node", "service-cidr"),
     ("node", "routing"),
     ("node", "tunnel-port"),
+    ("node", "mtu"),
     ("node", "encryption"),
     ("node", "cluster-domain"),
     ("node", "cluster-dns"),

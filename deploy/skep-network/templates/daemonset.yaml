@@ -80,6 +80,9 @@ spec:
             {{- if eq .Values.mode "network" }}
             - --routing={{ .Values.network.routing }}
             - --tunnel-port={{ .Values.network.tunnelPort }}
+            {{- with .Values.network.mtu }}
+            - --mtu={{ . }}
+            {{- end }}
             - --encryption={{ .Values.network.encryption }}
             - --service-cidr={{ join "," .Values.network.serviceCIDRs }}
             {{- if or .Values.network.clusterCIDRs (eq .Values.network.encryption "wireguard") }}

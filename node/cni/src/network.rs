@@ -17,6 +17,7 @@ use crate::interface::{GsoMax, Interface, Interfaces, Pair};
 use crate::ipam::{Pools, free_end, snat_reserve};
 use crate::lease::{Attachment, AttachmentKey, Leases, PortMapping};
 use crate::mac::Mac;
+use crate::mtu::{MTU_MIN_V6, Mtu};
 use crate::netns::Netns;
 use crate::pod_interface::{self, HOST_PREFIX, attach_pod_end, host_ifname};
 use crate::sysctl;
@@ -41,11 +42,8 @@ pub struct Options {
     pub interface: Option<String>,
     /// The file that holds the leases.
     pub lease_file: PathBuf,
-    /// The MTU of the pods' interfaces. The default is the MTU of the node's interface, or of the
-    /// default route's interface, minus `mtu_overhead`.
-    pub mtu: Option<u32>,
-    /// The number of bytes that a tunnel adds to each packet.
-    pub mtu_overhead: u32,
+    /// The MTU of the pods' interfaces. Their uplink is `interface`, or that of the default route.
+    pub mtu: Mtu,
     /// Whether pods get netkit interfaces instead of veths, if the kernel has them.
     pub netkit: bool,
     /// The node's network namespace. The default is that of the calling thread.
@@ -137,7 +135,7 @@ impl Network {
     /// attachments to `endpoints`.
     ///
     /// # Errors
-    /// The namespace, the lease file or a kernel setting is not usable.
+    /// The namespace, the lease file or a kernel setting is not usable, or the MTU is too small.
     pub async fn open(options: Options, endpoints: Arc<dyn Endpoints>) -> Result<Self, OpenError> {
         let failed = |what: &str| {
             let what = what.to_owned();
@@ -163,12 +161,10 @@ impl Network {
         let uplink_mtu = uplink
             .as_ref()
             .map_or(MTU_DEFAULT, |interface| interface.mtu);
-        let mtu = options
-            .mtu
-            .unwrap_or_else(|| uplink_mtu - options.mtu_overhead);
+        let mtu = pod_mtu(options.mtu, uplink_mtu, v6).map_err(failed("MTU of the pods"))?;
         // Pods use BIG TCP if the operator has enabled it on the uplink. Few kernels can tunnel it.
         let gso = uplink
-            .filter(|_| options.mtu_overhead == 0)
+            .filter(|_| options.mtu.overhead == 0)
             .map(|interface| interface.gso)
             .unwrap_or_default();
 
@@ -711,6 +707,26 @@ impl State {
             changed
         });
     }
+}
+
+/// The MTU of the pods' interfaces. The kernel would turn IPv6 off at one below its minimum.
+fn pod_mtu(mtu: Mtu, uplink: u32, has_ipv6: bool) -> io::Result<u32> {
+    if let Some(underlay) = mtu.underlay.filter(|underlay| *underlay > uplink) {
+        tracing::warn!(
+            underlay,
+            uplink,
+            "ignoring --mtu, which exceeds the MTU of the node's interface"
+        );
+    }
+
+    let of_pods = mtu.behind(uplink);
+    if has_ipv6 && of_pods < MTU_MIN_V6 {
+        return Err(io::Error::other(format!(
+            "{of_pods} is too small for IPv6: the node's interface and --mtu need at least {}",
+            MTU_MIN_V6 + mtu.overhead
+        )));
+    }
+    Ok(of_pods)
 }
 
 /// The interface with this name if it exists, or else the default route's interface.

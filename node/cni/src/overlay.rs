@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use crate::interface::Interfaces;
+use crate::mtu::Mtu;
 use crate::netns::Netns;
 
 /// The name of the tunnel device.
@@ -16,7 +17,7 @@ pub const OVERHEAD_V4: u32 = 20 + 8 + 8 + 14;
 pub const OVERHEAD_V6: u32 = 40 + 8 + 8 + 14;
 
 /// Creates the tunnel device in the node's network namespace, or adopts it. Its packets leave
-/// through `interface`, and are `overhead` bytes longer than the packets inside.
+/// through `interface`.
 ///
 /// # Errors
 /// The kernel has no VXLAN, or another device has the name.
@@ -24,7 +25,7 @@ pub async fn ensure_overlay(
     netns: Option<&Path>,
     interface: &str,
     port: u16,
-    overhead: u32,
+    mtu: Mtu,
 ) -> io::Result<()> {
     let node = open(netns)?;
     let interfaces = Interfaces::connect(&node).await?;
@@ -34,7 +35,7 @@ pub async fn ensure_overlay(
             format!("interface {interface} not found"),
         )
     })?;
-    let mtu = uplink.mtu.saturating_sub(overhead);
+    let mtu = mtu.behind(uplink.mtu);
 
     // The kernel cannot change the port of a device.
     if let Some(device) = interfaces

@@ -24,6 +24,7 @@ use skep_netmodel::{WIREGUARD_DEVICES, WireGuardPeer, WireGuardSpec, wireguard_p
 use tokio::task::JoinHandle;
 
 use crate::interface::{Interfaces, host_prefix_len, into_io, route_to};
+use crate::mtu::Mtu;
 use crate::netns::Netns;
 use crate::route::prefix;
 
@@ -76,11 +77,11 @@ pub struct PeerStatus {
 
 impl WireGuard {
     /// Creates the devices in the node's network namespace, or adopts them. Their packets leave
-    /// through `interface`, and are `overhead` bytes longer than the packets inside.
+    /// through `interface`.
     ///
     /// # Errors
     /// The kernel has no WireGuard, or a UDP port is in use.
-    pub async fn open(netns: Option<&Path>, interface: &str, overhead: u32) -> io::Result<Self> {
+    pub async fn open(netns: Option<&Path>, interface: &str, mtu: Mtu) -> io::Result<Self> {
         let node = netns.map_or_else(Netns::current, Netns::open)?;
         let interfaces = Interfaces::connect(&node).await?;
         let missing = || {
@@ -90,7 +91,7 @@ impl WireGuard {
             )
         };
         let uplink = interfaces.get(interface).await?.ok_or_else(missing)?;
-        let mtu = uplink.mtu.saturating_sub(overhead);
+        let mtu = mtu.behind(uplink.mtu);
 
         let (connection, handle, _messages) = node.run(nl_wireguard::new_connection).await?;
         let mut wireguard = Self {

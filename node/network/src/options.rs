@@ -152,6 +152,14 @@ impl Options {
         }
     }
 
+    /// The MTU of an interface to whose packets tunnels add `overhead` bytes.
+    pub(crate) const fn mtu(&self, overhead: u32) -> skep_cni::Mtu {
+        skep_cni::Mtu {
+            underlay: self.settings.mtu,
+            overhead,
+        }
+    }
+
     /// Whether WireGuard is on, in the strict or the permissive mode.
     pub(crate) fn is_encrypted(&self) -> bool {
         self.settings.encryption != Encryption::None
@@ -254,8 +262,7 @@ impl Options {
             node_ips: self.node_ips.clone(),
             interface: self.interfaces.first().cloned(),
             lease_file: self.state_dir.join("cni/leases.json"),
-            mtu: None,
-            mtu_overhead: self.overhead(),
+            mtu: self.mtu(self.overhead()),
             netkit: self.settings.netkit,
             netns: None,
         }

@@ -44,7 +44,7 @@ pub(crate) async fn ensure_tunnel_devices(options: &Options) -> Result<Option<Wi
     // The devices of an earlier daemon with other flags are removed.
     let wireguard = match interface.filter(|_| options.is_encrypted()) {
         Some(interface) => Some(
-            WireGuard::open(None, interface, options.wireguard_overhead())
+            WireGuard::open(None, interface, options.mtu(options.wireguard_overhead()))
                 .await
                 .context("set up encryption")?,
         ),
@@ -59,7 +59,7 @@ pub(crate) async fn ensure_tunnel_devices(options: &Options) -> Result<Option<Wi
                 None,
                 interface,
                 options.settings.tunnel_port,
-                options.overhead(),
+                options.mtu(options.overhead()),
             )
             .await;
             ensured.with_context(|| {

@@ -13,7 +13,7 @@ use clap::{Arg, Command};
 use ipnet::IpNet;
 use skep_bpf::SNAT_ADDRS_MAX;
 use skep_bpf::{Bypass, MapSizes, TUNNEL_PORT, Timeouts, XDP_DRIVERS, Xdp};
-use skep_cni::{Install, SNAT_ADDRESSES_DEFAULT};
+use skep_cni::{Install, MTU_MIN_V6, SNAT_ADDRESSES_DEFAULT};
 use skep_dns::{Name, Stub};
 use skep_flags::{duration, ports};
 use skep_netmodel::{Algorithm, Encryption, RoutingMode, ServiceTranslation};
@@ -32,6 +32,11 @@ pub struct NetworkSettings {
     #[arg(long, default_value_t = TUNNEL_PORT, value_name = "PORT",
         value_parser = clap::value_parser!(u16).range(1..))]
     pub tunnel_port: u16,
+    /// The MTU of the network between the nodes. Pods get it less the headers of the tunnel and of
+    /// encryption [default: that of the first --interface].
+    #[arg(long, value_name = "BYTES",
+        value_parser = clap::value_parser!(u32).range(i64::from(MTU_MIN_V6)..=65_535))]
+    pub mtu: Option<u32>,
     /// Send all tunnel packets through the VXLAN device, so that the host's firewall sees each one.
     #[arg(long)]
     pub no_tunnel_bypass: bool,

@@ -11,8 +11,8 @@ use parking_lot::MutexGuard;
 use skep_abi::Metric;
 use skep_bpf::{Datapath, EndpointSpec, InterfaceSpec, OVERLAY_VNI, Options, TUNNEL_PORT, Xdp};
 use skep_cni::{
-    Attachment, CniRequest, Endpoints, Network, OVERHEAD_V4, OVERHEAD_V6, OVERLAY, Uplink, Uplinks,
-    WIREGUARD_OVERHEAD_V4, WIREGUARD_OVERHEAD_V6, WireGuard, ensure_overlay,
+    Attachment, CniRequest, Endpoints, Mtu, Network, OVERHEAD_V4, OVERHEAD_V6, OVERLAY, Uplink,
+    Uplinks, WIREGUARD_OVERHEAD_V4, WIREGUARD_OVERHEAD_V6, WireGuard, ensure_overlay,
 };
 use skep_guard::{Cgroup, Netns};
 use skep_netmodel::{NodeSpec, RoutingMode, plan_routing};
@@ -398,18 +398,18 @@ impl Member {
             (WIREGUARD_OVERHEAD_V4, OVERHEAD_V4)
         };
 
-        let mut overhead = 0;
+        let mut mtu = Mtu::default();
         let wireguard = setup.is_encrypted.then(|| {
-            overhead = wireguard_overhead;
-            runtime.block_on(WireGuard::open(Some(&netns.path()), INTERFACE, overhead))
+            mtu.overhead = wireguard_overhead;
+            runtime.block_on(WireGuard::open(Some(&netns.path()), INTERFACE, mtu))
         });
         if setup.routing == RoutingMode::Vxlan {
-            overhead += vxlan_overhead;
+            mtu.overhead += vxlan_overhead;
             runtime.block_on(ensure_overlay(
                 Some(&netns.path()),
                 INTERFACE,
                 TUNNEL_PORT,
-                overhead,
+                mtu,
             ))?;
             options.overlay = Some(OVERLAY.to_owned());
         }
@@ -433,8 +433,7 @@ impl Member {
             node_ips: spec.addresses.clone(),
             interface: Some(INTERFACE.to_owned()),
             lease_file: dir.join(&name).join("leases.json"),
-            mtu: None,
-            mtu_overhead: overhead,
+            mtu,
             netkit: setup.netkit,
             netns: Some(netns.path()),
         };

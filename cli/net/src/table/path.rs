@@ -71,8 +71,8 @@ pub(crate) fn fault(node: &str, path: &v1::Path) -> Option<String> {
     if let Some(mtu) = path.mtu.filter(|_| path.is_black_hole) {
         return Some(format!(
             "MTU black hole between {node} and {peer}: packets of more than {mtu} bytes are lost, \
-             while pods need {full_size}, so connections open and then hang: set the MTU of \
-             the nodes' interfaces to {mtu} and restart Skep, or fix the network"
+             while pods need {full_size}, so connections open and then hang: fix the network, \
+             or restart Skep on all nodes with --mtu {mtu}"
         ));
     }
     (*lost >= LOST_MIN).then(|| {

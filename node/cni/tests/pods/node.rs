@@ -96,8 +96,7 @@ impl Daemon {
             node_ips: vec![NODE_IP.parse().unwrap()],
             interface: Some("uplink".to_owned()),
             lease_file: place.state_dir.join("cni/leases.json"),
-            mtu: None,
-            mtu_overhead: 0,
+            mtu: skep_cni::Mtu::default(),
             netkit: false,
             netns: None,
         };
