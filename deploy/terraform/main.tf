@@ -3,7 +3,7 @@
 #
 #   module "skep" {
 #     source  = "./deploy/terraform"
-#     package = "skep_0.3.0_amd64.deb"
+#     package = "skep_0.4.0_amd64.deb"
 #     server  = "admin@${aws_instance.server.public_ip}"
 #     nodes   = { for name, node in aws_instance.nodes : name => "admin@${node.public_ip}" }
 #   }

@@ -107,7 +107,7 @@ enum Verb {
     /// Build a release: the packages for amd64 and arm64, kubectl-skep, a Helm chart, the install
     /// script, an SBOM, notes and checksums.
     ///
-    /// Example: ./x release --tag v0.3.0
+    /// Example: ./x release --tag v0.4.0
     Release(release::Args),
     /// Write the generated parts of docs/: commands and flags, annotations, drop reasons, limits,
     /// examples and the list of decisions.

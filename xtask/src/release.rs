@@ -22,7 +22,7 @@ pub(crate) struct Args {
     /// Output directory, which must be empty.
     #[arg(long, value_name = "DIR", default_value = "dist")]
     out: PathBuf,
-    /// Fail unless this tag names the version in Cargo.toml, e.g. v0.3.0.
+    /// Fail unless this tag names the version in Cargo.toml, e.g. v0.4.0.
     #[arg(long)]
     tag: Option<String>,
     /// The URL of the directory from which users will download the files. Without it, there is no
