@@ -527,7 +527,7 @@ fn an_explanation_changes_nothing() {
     let are_closed = || {
         let connections = node.datapath().inspect().connections()?;
         let is_closed = |state: &str| matches!(state, "time-wait" | "close");
-        Ok(connections.iter().all(|it| is_closed(&it.state)))
+        Ok(connections.iter().all(|it| is_closed(it.state)))
     };
     wait_until("the connections to close", REPLY_TIMEOUT, are_closed).unwrap();
     let state = || {

@@ -115,8 +115,7 @@ fn report(cluster: &Cluster, cell: &Cell) {
         }
         let connections = kernel.connections().unwrap();
         for row in connections.iter().filter(|row| row.before[1] == frontend) {
-            let (before, after) = (row.before, row.after);
-            eprintln!("  {} {before:?} => {after:?} {}", row.proto, row.state);
+            eprintln!("  {} {:?} => {:?}", row.proto, row.before, row.after);
         }
     }
 }
