@@ -1,8 +1,9 @@
 //! Starts `skep_testkit` clusters from this checkout's build.
 
 use std::net::SocketAddr;
+use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use skep_testkit::cluster::{Artifacts, Cluster};
 
 use crate::build::{self, Profile};
@@ -17,6 +18,19 @@ pub(crate) fn artifacts(profile: Profile) -> Result<Artifacts> {
         skep: build::skep(profile),
         kubectl: kubectl::path()?,
         images: image::archives(profile)?,
+    })
+}
+
+/// The binaries in a directory, and images made of them.
+pub(crate) fn given_artifacts(directory: &Path) -> Result<Artifacts> {
+    let skep = directory
+        .join("skep")
+        .canonicalize()
+        .context("--binaries must be a directory with skep in it")?;
+    Ok(Artifacts {
+        kubectl: kubectl::path()?,
+        images: image::archives_beside(&skep)?,
+        skep,
     })
 }
 

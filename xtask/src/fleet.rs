@@ -83,6 +83,9 @@ struct Up {
     of_upstream: upstream::Options,
     #[command(flatten)]
     build: build::Args,
+    /// Run the skep and skep-echo in this directory, such as a release's, instead of building them.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["upstream", "release"])]
+    binaries: Option<PathBuf>,
     /// Number of servers.
     #[arg(long, default_value_t = 1)]
     servers: u8,
@@ -193,7 +196,10 @@ fn start(name: &str, up: &Up) -> Result<()> {
         println!("export KUBECONFIG={}", kubeconfig(name).display());
         return Ok(());
     }
-    build::run(profile)?;
+    let artifacts = match &up.binaries {
+        Some(directory) => cluster::given_artifacts(directory)?,
+        None => build::run(profile).and_then(|()| cluster::artifacts(profile))?,
+    };
     let mut node_args = up.node_args.clone();
     if up.routing != "native" {
         node_args.extend(["--routing".to_owned(), up.routing.clone()]);
@@ -208,7 +214,7 @@ fn start(name: &str, up: &Up) -> Result<()> {
         node_args,
         ..Options::default()
     };
-    let fleet = Fleet::start(name, &cluster::artifacts(profile)?, options)?;
+    let fleet = Fleet::start(name, &artifacts, options)?;
     say(&format!(
         "{} nodes are Ready after {} ms; logs and state: {}",
         up.nodes,
