@@ -35,3 +35,5 @@
   facts: ["* file.plugins/local.csi.skep.io*", "* file.plugins_registry/local.csi.skep.io.sock"]
 - reason: Skep keeps the logs of deleted pods within a budget. The kubelet removes them at its next garbage collection.
   facts: ["left log.*"]
+- reason: The kubelet lowers the CPU weight of a QoS class up to a minute after its pods are gone.
+  facts: ["left cgroup./kubepods/burstable/cpu.shares", "left cgroup./kubepods/burstable/cpu.weight"]

@@ -187,7 +187,10 @@ impl Layout<'_> {
                 self.generalize(value),
             )
         };
-        Ok(facts.into_iter().map(general).collect())
+        // Both nodes keep the logs of earlier pods for a while.
+        let is_current =
+            |(name, _): &(String, String)| !name.contains(" log.pods/") || name.contains("_UID-");
+        Ok(facts.into_iter().map(general).filter(is_current).collect())
     }
 
     /// The type and the flags of each mount in the directories of pods and plugins.

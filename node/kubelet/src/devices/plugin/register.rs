@@ -49,8 +49,6 @@ pub(crate) async fn serve(context: SharedContext, stop: CancellationToken) {
 
 /// Removes all sockets first: that is how plugins learn that they must register again.
 fn listen(dir: &Path) -> io::Result<UnixListener> {
-    fs::create_dir_all(dir)?;
-    fs::set_permissions(dir, fs::Permissions::from_mode(0o750))?;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_type()?.is_socket() {
@@ -58,7 +56,11 @@ fn listen(dir: &Path) -> io::Result<UnixListener> {
             let _gone = fs::remove_file(entry.path());
         }
     }
-    UnixListener::bind(dir.join("kubelet.sock"))
+
+    let socket = dir.join("kubelet.sock");
+    let listener = UnixListener::bind(&socket)?;
+    fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
 }
 
 struct Registrar {
