@@ -188,8 +188,10 @@ impl Layout<'_> {
             )
         };
         // Both nodes keep the logs of earlier pods for a while.
-        let is_current =
-            |(name, _): &(String, String)| !name.contains(" log.pods/") || name.contains("_UID-");
+        let is_current = |(name, value): &(String, String)| {
+            let is_log = name.contains(" log.") && name.contains('/');
+            !is_log || name.contains("_UID-") || value.contains("_UID-")
+        };
         Ok(facts.into_iter().map(general).filter(is_current).collect())
     }
 
