@@ -44,8 +44,9 @@ pub(crate) struct Args {
     /// Timeout in seconds for a scheduler to bind all pods.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// The pods per second that are created while the latency is measured.
-    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
+    /// The pods per second that are created while the latency is measured. A scheduler that binds
+    /// fewer gets no latency, because that would be the length of its queue.
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
 }
 

@@ -29,7 +29,7 @@ const SCHEDULER_LEASE: &str =
 const CONNECTIONS: usize = 64;
 const SETUP_WITHIN: Duration = Duration::from_secs(180);
 /// Duration of the latency measurement.
-const LATENCY_SECONDS: f64 = 3.0;
+const LATENCY_SECONDS: f64 = 10.0;
 const CHURN_EVERY: Duration = Duration::from_millis(50);
 
 /// Name, unit and value of a metric in one round.
@@ -104,6 +104,10 @@ pub(super) async fn measure(
         tokio::time::sleep(IDLE_WAIT).await;
         let rss = server.rss()? + of_peer.map_or(Ok(0.0), |id| memory(id, "VmRSS:"))?;
         measurements.push(("rss", Unit::Mebibytes, rss / MIB));
+        if rate <= args.rate.into() {
+            eprintln!("no latency: only {rate:.0} pods a second were bound; lower --rate");
+            return Ok(measurements);
+        }
         let mut each = latencies(&connections, &mut kubelets, workload, args.rate.into()).await?;
         for (name, share) in [("latency_p50", 0.5), ("latency_p99", 0.99)] {
             measurements.push((name, Unit::Milliseconds, percentile_ms(&mut each, share)));
