@@ -1,11 +1,11 @@
 apiVersion: gateway.networking.k8s.io/v1
-date: "2026-12-30T01:59:33Z"
+date: "2027-01-09T17:35:38Z"
 gatewayAPIChannel: standard
 gatewayAPIVersion: v1.6.1
 implementation:
   organization: skep
   project: skep
-  version: 0.2.0
+  version: 0.4.0
 kind: ConformanceReport
 mode: default
 profiles:
