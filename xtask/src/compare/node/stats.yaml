@@ -67,6 +67,8 @@ tolerances:
 - {factor: 1, margin: 16384, facts: ["*.ephemeral-storage.usedBytes"]}
 - {factor: 1.5, margin: 2000, facts: ["*.rxBytes", "*.txBytes", "* container_network_*_bytes_total *"]}
 - {factor: 1.5, margin: 20, facts: ["* container_network_*_packets_total *"]}
+# How long a probe takes depends on the load of the CPUs.
+- {factor: 1, margin: 100, facts: ["probes prober_probe_duration_seconds_bucket *le=0.*"]}
 - {factor: 1.2, margin: 2, facts: ["probes prober_probe_total *", "probes prober_probe_duration_seconds_*"]}
 - {factor: 1, margin: 120, facts: ["probes process_start_time_seconds *"]}
 # Other processes use the machine too.
