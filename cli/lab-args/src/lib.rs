@@ -191,8 +191,8 @@ pub struct Dispatch {
 #[derive(clap::Args)]
 #[command(after_help = "\
 Examples:
-  skep bench cluster --kubeconfig a.yaml --image registry.example.com/skep:0.3.0 --out a
-  skep bench cluster --kubeconfig b.yaml --image registry.example.com/skep:0.3.0 --out b
+  skep bench cluster --kubeconfig a.yaml --image registry.example.com/skep:0.4.0 --out a
+  skep bench cluster --kubeconfig b.yaml --image registry.example.com/skep:0.4.0 --out b
   skep bench compare a b --all")]
 pub struct Cluster {
     /// The cluster's kubeconfig [default: the one that kubectl uses].
