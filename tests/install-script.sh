@@ -104,7 +104,7 @@ stub id 'echo 0'
 recorder apt-get
 recorder dpkg
 succeeds
-called "^apt-get install --yes /.*/skep_${version}_amd64.deb"
+called "^apt-get install --yes --no-remove /.*/skep_${version}_amd64.deb"
 
 begin "the RPM package"
 stub id 'echo 0'

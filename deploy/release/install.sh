@@ -101,6 +101,12 @@ verify_provenance() {
     fi
 }
 
+install_deb() {
+    # Without --no-remove, apt would uninstall a conflicting container runtime, and all that uses it.
+    apt-get install --yes --no-remove "$work/$file" ||
+        die "apt-get failed: to resolve a conflict or to downgrade, install $url/$file by hand"
+}
+
 unpack() {
     { mkdir -p "$prefix/bin" && [ -w "$prefix/bin" ]; } ||
         die "cannot write to $prefix/bin: use sudo, or pass another --prefix"
@@ -147,7 +153,7 @@ download_and_verify_checksum
 verify_provenance
 
 case $file in
-*.deb) apt-get install --yes "$work/$file" || die "apt-get failed: run apt-get update, and retry" ;;
+*.deb) install_deb ;;
 *.rpm) dnf install --assumeyes "$work/$file" || die "dnf failed: check that it finds containerd" ;;
 *) unpack ;;
 esac
