@@ -106,6 +106,12 @@ recorder dpkg
 succeeds
 called "^apt-get install --yes --no-remove /.*/skep_${version}_amd64.deb"
 
+begin "no package index, and a source that fails"
+stub id 'echo 0'
+stub apt-get "if [ \$1 = update ]; then : >$work/calls; exit 100; fi; [ -e $work/calls ]"
+recorder dpkg
+succeeds
+
 begin "the RPM package"
 stub id 'echo 0'
 platform Linux aarch64

@@ -8,7 +8,7 @@ origin='@URL@'
 
 usage() {
     cat <<END
-Downloads Skep $version, verifies it, and installs it. Starts nothing.
+Downloads Skep $version, verifies it, and installs it. Does not start Skep.
 
 Usage: install.sh [--plugin] [--prefix DIR] [--skip-provenance]
 
@@ -102,6 +102,8 @@ verify_provenance() {
 }
 
 install_deb() {
+    # A new machine has no package index. One broken source need not stop the installation.
+    apt-get update -qq || say "apt-get update failed: continuing with the index that apt has"
     # Without --no-remove, apt would uninstall a conflicting container runtime, and all that uses it.
     apt-get install --yes --no-remove "$work/$file" ||
         die "apt-get failed: to resolve a conflict or to downgrade, install $url/$file by hand"
