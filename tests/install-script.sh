@@ -26,7 +26,7 @@ stub_gh() { stub gh "case \$* in *--help) echo --source-ref ;; *) echo \"\$@\" >
 # Starts a case with an intact release, and an unprivileged user on Linux.
 begin() {
     name=$1 mirror=
-    rm -rf bin home tmp calls "www/$release"
+    rm -rf bin snap home tmp calls "www/$release"
     mkdir -p bin home tmp "www/$release"
     cp files/* "www/$release"
     for tool in awk cat chmod grep gzip install ln mkdir mktemp rm sha256sum tar; do
@@ -40,8 +40,9 @@ begin() {
 # Reads the script from a pipe, as in `curl | sh`.
 run() {
     status=0
-    head -c "${length:-1000000}" install.sh | env -i PATH="$work/bin" HOME="$work/home" \
-        TMPDIR="$work/tmp" SKEP_RELEASE_URL="$mirror" /bin/sh -s -- "$@" >output 2>&1 || status=$?
+    head -c "${length:-1000000}" install.sh | env -i PATH="$work/bin:$work/snap/bin" \
+        HOME="$work/home" TMPDIR="$work/tmp" SKEP_RELEASE_URL="$mirror" \
+        /bin/sh -s -- "$@" >output 2>&1 || status=$?
     [ -z "$(ls -A tmp)" ] || fail "temporary files remain"
     return $status
 }
@@ -149,6 +150,15 @@ if command -v curl >/dev/null; then
     rm -r home/.local "www/$release/$archive"
     refuses "failed to download" --prefix "$work/home"
 fi
+
+begin "curl from a snap"
+mkdir -p snap/bin
+stub curl 'exit 23'
+mv bin/curl snap/bin
+succeeds --plugin
+name="curl from a snap, and no wget"
+rm -r home/.local bin/wget
+refuses "install curl (not as a snap) or wget" --plugin
 
 begin "an unknown architecture"
 platform Linux riscv64

@@ -28,6 +28,8 @@ END
 say() { printf 'install.sh: %s\n' "$*" >&2; }
 die() { say "$*"; exit 1; }
 has() { command -v "$1" >/dev/null; }
+# A snap has its own /tmp, so it cannot write to this script's temporary directory.
+has_curl() { case $(command -v curl) in '' | */snap/bin/*) return 1 ;; esac; }
 
 # Sets `file` to the release's file for this machine, and `prefix` if that is an archive.
 choose_file() {
@@ -60,7 +62,7 @@ choose_file() {
 }
 
 download() {
-    if has curl; then
+    if has_curl; then
         curl --fail --silent --show-error --location --proto-redir =https -o "$work/$1" "$url/$1"
     else
         wget -q -O "$work/$1" "$url/$1"
@@ -141,7 +143,7 @@ case $version in @*) die "this is a template: use the install.sh of a release" ;
 url=${SKEP_RELEASE_URL:-$origin}
 url=${url%/}
 [ -n "$url" ] || die "set SKEP_RELEASE_URL to the URL of the release's files"
-has curl || has wget || die "install curl or wget, then run this again"
+has_curl || has wget || die "install curl (not as a snap) or wget, then run this again"
 has sha256sum || has shasum || die "install sha256sum (coreutils), then run this again"
 choose_file
 
