@@ -124,6 +124,11 @@ begin "a tampered archive"
 echo more >>"www/$release/$archive"
 refuses "wrong checksum" --prefix "$work/home"
 
+begin "a full disk"
+rm bin/tar
+stub tar "[ \$1 = -tzf ] && echo bin/skep"
+refuses "check its free space" --prefix "$work/full"
+
 begin "a tampered package"
 stub id 'echo 0'
 recorder apt-get

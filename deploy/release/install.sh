@@ -121,7 +121,8 @@ unpack() {
     else
         # Only the files, so that existing directories keep their owners and modes.
         tar -tzf "$work/$file" | grep -v '/$' >"$work/members"
-        tar -xzf "$work/$file" -C "$prefix" -T "$work/members"
+        tar -xzf "$work/$file" -C "$prefix" -T "$work/members" ||
+            die "failed to unpack, so $prefix may have damaged files: check its free space, and retry"
         has containerd || say "a node also needs containerd and runc: install them"
     fi
     case :$PATH: in *:"$prefix/bin":*) ;; *) say "add $prefix/bin to your PATH" ;; esac
