@@ -53,10 +53,17 @@ jobs:
     needs: plugin
     runs-on: ubuntu-24.04
     timeout-minutes: 360
-    container: rust:1.100.1-bookworm
+    container:
+      image: rust:1.100.1-bookworm
+      volumes:
+        - /usr/local/lib/android:/unused/android
+        - /usr/share/dotnet:/unused/dotnet
     permissions:
       contents: read
     steps:
+      # `./x` needs 15 GiB, and a hosted runner guarantees only 14 GB.
+      - name: Delete the runner's unused SDKs
+        run: find /unused -mindepth 2 -delete
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false

@@ -18,8 +18,15 @@ jobs:
       image: rust:1.100.1-bookworm
       # The tests load eBPF programs and run containers, whose overlay mounts need a volume.
       options: --privileged --init --cgroupns=host
-      volumes: [/tmp, /var/lib/skep]
+      volumes:
+        - /tmp
+        - /var/lib/skep
+        - /usr/local/lib/android:/unused/android
+        - /usr/share/dotnet:/unused/dotnet
     steps:
+      # `./x` needs 15 GiB, and a hosted runner guarantees only 14 GB.
+      - name: Delete the runner's unused SDKs
+        run: find /unused -mindepth 2 -delete
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
