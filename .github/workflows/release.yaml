@@ -15,11 +15,27 @@ jobs:
   settings:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
+    permissions:
+      contents: read
     steps:
       - name: Check the registry's name
         run: |
           [[ $REGISTRY =~ ^[a-z0-9.-]+(:[0-9]+)?(/[a-z0-9._-]+)*$ ]] && exit
           echo "::error::Set the repository variable REGISTRY to HOST/PATH, in lower case."
+          exit 1
+      - name: Check the tag
+        run: |
+          [[ $GITHUB_REF_NAME =~ ^v[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.-]+)?$ ]] && exit
+          echo "::error::The tag must be like v1.2.3 or v1.2.3-rc.1. An image's tag cannot have a +."
+          exit 1
+      - &check-unreleased
+        name: Check that the release does not exist
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          tags=$(gh release list --repo "$GITHUB_REPOSITORY" --limit 1000 --json tagName --jq '.[].tagName')
+          grep -qxF "$GITHUB_REF_NAME" <<<"$tags" || exit 0
+          echo "::error::The release $GITHUB_REF_NAME exists. Push the tag of a new version."
           exit 1
 
   plugin:
@@ -95,6 +111,8 @@ jobs:
       image-digest: ${{ steps.push.outputs.image-digest }}
       chart-digest: ${{ steps.push.outputs.chart-digest }}
     steps:
+      # Rerunning only this job would otherwise replace the image and the chart of a release.
+      - *check-unreleased
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
