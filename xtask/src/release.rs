@@ -42,6 +42,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             "the tag is {tag}, but Cargo.toml has version {VERSION}"
         );
     }
+    ensure!(
+        !VERSION.contains('+'),
+        "an image's tag cannot have a +: remove it from the version {VERSION} in Cargo.toml"
+    );
     // A container may own the checkout under another user.
     let git = |words: &[&str]| {
         read(
