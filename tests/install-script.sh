@@ -76,7 +76,14 @@ echo '{}' >files/provenance.sigstore.json
 mkfifo listening
 python3 -c '
 import functools, http.server as http, socketserver
-handler = functools.partial(http.SimpleHTTPRequestHandler, directory="www")
+class Handler(http.SimpleHTTPRequestHandler):
+    def do_GET(self):
+        if not self.path.startswith("/moved/"):
+            return super().do_GET()
+        self.send_response(302)
+        self.send_header("Location", "http://" + self.headers["Host"] + self.path[len("/moved"):])
+        self.end_headers()
+handler = functools.partial(Handler, directory="www")
 server = socketserver.TCPServer(("127.0.0.1", 0), handler)
 print(server.server_address[1], flush=True)
 server.serve_forever()' >listening 2>server.log &
@@ -155,6 +162,14 @@ if command -v curl >/dev/null; then
     rm -r home/.local "www/$release/$archive"
     refuses "failed to download" --prefix "$work/home"
 fi
+
+# The first is busybox's wget.
+for program in "" $(command -v wget) $(command -v curl); do
+    begin "a redirect to plain HTTP, with ${program:-busybox}"
+    [ -z "$program" ] || ln -sf "$program" bin
+    mirror=http://127.0.0.1:$port/moved/$release
+    refuses "failed to download" --plugin
+done
 
 begin "curl from a snap"
 mkdir -p snap/bin

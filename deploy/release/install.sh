@@ -61,11 +61,19 @@ choose_file() {
     fi
 }
 
+# wget cannot be told to refuse a redirect to plain HTTP, but it prints the headers.
+wget_securely() {
+    wget -q -S -O "$1" "$2" 2>"$work/headers" || return
+    grep -qi '^ *location: *http:' "$work/headers" || return 0
+    say "refusing a redirect to plain HTTP"
+    return 1
+}
+
 download() {
     if has_curl; then
         curl --fail --silent --show-error --location --proto-redir =https -o "$work/$1" "$url/$1"
     else
-        wget -q -O "$work/$1" "$url/$1"
+        wget_securely "$work/$1" "$url/$1"
     fi || die "failed to download $url/$1: ${2:-check the network and SKEP_RELEASE_URL}"
 }
 
