@@ -38,9 +38,9 @@ maps! {
         entries: 8_192,
     }
 
-    /// Tuples of the flows that kube-proxy translated before Skep took over, with their source
-    /// address. For a local UDP socket, there is also a key whose source is [`Ip::of_cookie`].
-    INHERITED: Hash<Tuple, Ip> by Daemon {
+    /// The flows that kube-proxy translated before Skep took over. For a local UDP socket, there is
+    /// also a key whose source is [`Ip::of_cookie`].
+    INHERITED: Hash<Tuple, Inherited> by Daemon {
         entries: 32_768,
         // A question is about a new flow.
         in_explain: InExplain::Empty,
@@ -680,6 +680,17 @@ pub struct FragmentPorts {
     pub has_ports: u16,
 }
 
+/// Value of `INHERITED`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Inherited {
+    /// The flow's source address, also if the key has a cookie.
+    pub src: Ip,
+    /// For a UDP flow, a time of the monotonic clock until which netfilter keeps it. The daemon and
+    /// the programs both renew it. 0 means that the entry does not expire.
+    pub expires_ns: u64,
+}
+
 layout! {
     Tuple = 40,
     CtEntry = 56,
@@ -691,4 +702,5 @@ layout! {
     CtSweep = 20,
     FragmentKey = 36,
     FragmentPorts = 8,
+    Inherited = 24,
 }

@@ -8,7 +8,7 @@ use crate::{Plain, Sealed};
 /// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
 /// (ADR 166) and copies those that programs write. Their values may only grow at the end, where 0
 /// must mean the previous behavior. A map with a new meaning needs a new name.
-pub const ABI_VERSION: u32 = 22;
+pub const ABI_VERSION: u32 = 23;
 
 /// `BPF_F_NO_PREALLOC`.
 pub const F_NO_PREALLOC: u32 = 1;

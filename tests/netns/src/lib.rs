@@ -36,7 +36,8 @@ pub use client::{
 pub use crafted::Crafted;
 pub use host::{has_interface_type, on_one_cpu, require};
 pub use plant::{
-    delete_element, detach, drop_all, forget_flows, let_all_connect, rewriter, write_element,
+    delete_element, detach, drop_all, forget_flows, let_all_connect, read_elements, rewriter,
+    write_element,
 };
 pub use probe::{Try, try_all};
 pub use service::{AFFINITY_TIMEOUT_MAX_S, backend, cluster_ip, node_port, service};

@@ -7,10 +7,12 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use skep_abi::{MapSpec, Sealed};
+use skep_abi::{Map, MapSpec, Sealed};
 
+const MAP_LOOKUP: libc::c_int = 1;
 const MAP_UPDATE: libc::c_int = 2;
 const MAP_DELETE: libc::c_int = 3;
+const MAP_NEXT_KEY: libc::c_int = 4;
 const PROG_LOAD: libc::c_int = 5;
 const OBJ_PIN: libc::c_int = 6;
 const OBJ_GET: libc::c_int = 7;
@@ -40,6 +42,36 @@ fn owned(fd: libc::c_int) -> OwnedFd {
 fn open(path: &Path) -> io::Result<OwnedFd> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     bpf(OBJ_GET, &[path.as_ptr() as u64, 0]).map(owned)
+}
+
+/// Reads all elements of a pinned hash map that does not change meanwhile.
+///
+/// # Errors
+/// The kernel returns an error.
+///
+/// # Panics
+/// The map's values are sealed.
+pub fn read_elements<M: Map<Key: Default, Value: Default>>(
+    pin_dir: &Path,
+) -> io::Result<Vec<(M::Key, M::Value)>> {
+    assert!(!M::SPEC.is_sealed);
+    let map = open(&pin_dir.join("maps").join(M::SPEC.name))?;
+    let fd = map.as_raw_fd() as u64;
+    let mut elements: Vec<(M::Key, M::Value)> = Vec::new();
+    loop {
+        let last = elements.last().map(|(key, _)| std::ptr::from_ref(key));
+        let last = last.map_or(0, |key| key as u64);
+        let mut key = M::Key::default();
+        match bpf(MAP_NEXT_KEY, &[fd, last, (&raw mut key) as u64]) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(elements),
+            found => found?,
+        };
+
+        let mut value = M::Value::default();
+        let attr = [fd, (&raw const key) as u64, (&raw mut value) as u64, 0];
+        bpf(MAP_LOOKUP, &attr)?;
+        elements.push((key, value));
+    }
 }
 
 /// Writes an element of a pinned map.

@@ -31,7 +31,7 @@ use crate::observe::stats::{FLOW, REFUSED, add_stat};
 use crate::table::activity::find_activity;
 use crate::table::backend::admit_backend;
 use crate::table::claim::drain_if_expired;
-use crate::table::inherited::is_inherited;
+use crate::table::inherited::renew_inherited;
 use crate::table::service::{Services, has_local_server, has_local_server_at};
 
 const TRANSLATED: u32 = Metric::Connect as u32;
@@ -330,7 +330,7 @@ fn has_inherited_flow(ctx: *mut bpf_sock_addr, flow: &Tuple) -> bool {
     let mut bound = *flow;
     // SAFETY: the context and its socket are valid for the whole program.
     bound.src_port = Be16::new(unsafe { (*(*ctx).__bindgen_anon_1.sk).src_port } as u16);
-    is_inherited(&bound)
+    renew_inherited(&bound)
 }
 
 /// What `sock_ops` must follow for a TCP connection to the query's Service.

@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use skep_abi::{
-    BACKENDS, Be16, CLAIM, Claim, ConfigFlags, ENDPOINTS, INHERITED, Ip, NODE_ADDRS, NODE_OWN,
-    NODE_POD, PARKING_PORT, POD_NETNS, PROTO_TCP, PROTO_UDP, PodNetns, SCOPE_EXTERNAL,
+    BACKENDS, Be16, CLAIM, Claim, ConfigFlags, ENDPOINTS, INHERITED, Inherited, Ip, NODE_ADDRS,
+    NODE_OWN, NODE_POD, PARKING_PORT, POD_NETNS, PROTO_TCP, PROTO_UDP, PodNetns, SCOPE_EXTERNAL,
     SCOPE_INTERNAL, SVC, Svc, SvcKey, Tuple,
 };
 use skep_logic::{is_closed, is_hashed, is_tried_first};
@@ -172,6 +172,7 @@ impl Datapath {
     }
 
     /// Forgets the flows of netfilter that have ended, and the UDP flows whose backend is gone.
+    /// Renews the others.
     ///
     /// # Errors
     /// Flows cannot be listed, or the map cannot be written.
@@ -195,12 +196,16 @@ impl Datapath {
         } else {
             HashMap::new()
         };
-        let is_gone = |(key, src): &(Tuple, Ip)| !live.contains_key(&Tuple { src: *src, ..*key });
-        let gone: Vec<_> = current
-            .into_iter()
-            .filter(is_gone)
-            .map(|(key, _)| key)
-            .collect();
+        let mut gone = Vec::new();
+        let mut renewed = Vec::new();
+        for (key, Inherited { src, expires_ns }) in current {
+            match live.get(&Tuple { src, ..key }) {
+                None => gone.push(key),
+                Some(need) if need.expires_ns > expires_ns => renewed.push((key, need.entry(src))),
+                Some(_) => {}
+            }
+        }
+        table.put_all(&renewed)?;
         table.delete_all(&gone)?;
 
         if gone.iter().any(|key| key.proto == PROTO_UDP) {
@@ -303,6 +308,31 @@ enum Risk {
     UnderPressure,
 }
 
+/// Why, and for how long, a tuple must be in `INHERITED`.
+#[derive(Clone, Copy)]
+struct Need {
+    risk: Risk,
+    /// See [`Inherited::expires_ns`].
+    expires_ns: u64,
+}
+
+impl Need {
+    /// Until the daemon sees that the flow has ended.
+    const fn lasting(risk: Risk) -> Self {
+        Self {
+            risk,
+            expires_ns: 0,
+        }
+    }
+
+    const fn entry(self, src: Ip) -> Inherited {
+        Inherited {
+            src,
+            expires_ns: self.expires_ns,
+        }
+    }
+}
+
 impl Inspector {
     /// The flows that [`Datapath::detach`] would break or move to another backend. A translated TCP
     /// socket needs no program, an unconnected UDP socket has no end, and any backend can answer a
@@ -360,16 +390,20 @@ impl Inspector {
         frontends.iter().any(|it| it.flags.is_cluster_ip())
     }
 
-    fn to_inherit(&self, cookies: &HashMap<Ip, u64>) -> Result<Vec<(Tuple, Ip, Risk)>, Error> {
+    fn to_inherit(
+        &self,
+        cookies: &HashMap<Ip, u64>,
+    ) -> Result<Vec<(Tuple, Inherited, Risk)>, Error> {
         let mut entries = Vec::new();
-        for (tuple, risk) in self.netfilter_tuples()? {
+        for (tuple, need) in self.netfilter_tuples()? {
+            let entry = need.entry(tuple.src);
             let netns = cookies.get(&tuple.src).filter(|_| tuple.proto == PROTO_UDP);
             // Socket hooks do not know the source address yet, so they look up the namespace.
             if let Some(cookie) = netns {
                 let src = Ip::of_cookie(*cookie);
-                entries.push((Tuple { src, ..tuple }, tuple.src, risk));
+                entries.push((Tuple { src, ..tuple }, entry, need.risk));
             }
-            entries.push((tuple, tuple.src, risk));
+            entries.push((tuple, entry, need.risk));
         }
         Ok(entries)
     }
@@ -386,7 +420,7 @@ impl Inspector {
         });
         let entries: Vec<_> = entries
             .into_iter()
-            .map(|(key, src, _)| (key, src))
+            .map(|(key, entry, _)| (key, entry))
             .collect();
         match self.maps[INHERITED].put_all(&entries) {
             Err(Error::Full(full)) => {
@@ -401,7 +435,7 @@ impl Inspector {
     }
 
     /// The tuples of netfilter's flows to Services that the programs might take for their own.
-    fn netfilter_tuples(&self) -> Result<HashMap<Tuple, Risk>, Error> {
+    fn netfilter_tuples(&self) -> Result<HashMap<Tuple, Need>, Error> {
         let config = self.config()?;
         let bypasses_all = config.flags.contains(ConfigFlags::BYPASS_ALL);
         let snat_ports = config.nat_port_min..=config.nat_port_max;
@@ -429,15 +463,18 @@ impl Inspector {
                 backends.any(|backend| (backend.addr, backend.port) == (reply.src, reply.src_port))
             };
 
-            let is_needed = if original.proto == PROTO_UDP {
+            let (is_needed, expires_ns) = if original.proto == PROTO_UDP {
                 // A flow whose backend is gone is left to the programs, which choose another.
-                expires_s > EXPIRY_MARGIN_S && frontends.iter().any(has_backend)
+                let is_needed = expires_s > EXPIRY_MARGIN_S && frontends.iter().any(has_backend);
+                let timeout = Duration::from_secs(expires_s.into());
+                (is_needed, deadline_ns(timeout))
             } else {
                 // Programs only pick up an open connection if a hash gives them its backend.
-                frontends.iter().any(|frontend| is_hashed(frontend, false))
+                (frontends.iter().any(|it| is_hashed(it, false)), 0)
             };
             if is_needed {
-                tuples.insert(original, Risk::Always);
+                let risk = Risk::Always;
+                tuples.insert(original, Need { risk, expires_ns });
             }
 
             // The replies look like packets between two pods.
@@ -452,7 +489,7 @@ impl Inspector {
                 } else {
                     Risk::UnderPressure
                 };
-                tuples.insert(reply, risk);
+                tuples.insert(reply, Need::lasting(risk));
             }
         });
 
@@ -465,7 +502,9 @@ impl Inspector {
                     tuples.extend(address_pairs(&reply));
                 }
                 if matches!(local.get(&reply.src), Some(&(NODE_OWN | NODE_POD))) {
-                    tuples.entry(reply).or_insert(Risk::UnderPressure);
+                    tuples
+                        .entry(reply)
+                        .or_insert(Need::lasting(Risk::UnderPressure));
                 }
             };
             ipvs::visit_replies(reserve).context(|| "list the connections of IPVS".to_owned())?;
@@ -527,8 +566,8 @@ impl Inspector {
 
 /// The entries that keep all packets between a flow's two addresses from the full bypass. A new
 /// connection may get the same ports, and only netfilter can then tell the two apart.
-fn address_pairs(flow: &Tuple) -> [(Tuple, Risk); 2] {
-    [*flow, flow.reversed()].map(|tuple| (tuple.address_pair(), Risk::Always))
+fn address_pairs(flow: &Tuple) -> [(Tuple, Need); 2] {
+    [*flow, flow.reversed()].map(|tuple| (tuple.address_pair(), Need::lasting(Risk::Always)))
 }
 
 /// The network namespaces that have each address: none if the calling thread's has it, and

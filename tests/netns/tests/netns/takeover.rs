@@ -9,15 +9,15 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use skep_abi::PROTO_TCP;
+use skep_abi::{INHERITED, Inherited, PROTO_TCP, PROTO_UDP};
 use skep_bpf::{
     Datapath, Error, ExplainContext, Explainer, Explanation, InterfaceSpec, Moving, Options, Phase,
-    ProgramRow, Question, ServicePath, disable_kube_proxy_rules, has_kube_proxy_rules,
+    ProgramRow, Question, ServicePath, disable_kube_proxy_rules, has_kube_proxy_rules, now_ns,
 };
 use skep_netmodel::{Backend, BackendState, Frontend, FrontendAddress, Protocol, Scope};
 use skep_netns::{
     CLIENT, NODE, POD_PORT, World, ask, ask_udp, call_at, cluster_ip, datagrams_at, node_port,
-    service, there_and_back, udp_socket,
+    read_elements, service, there_and_back, udp_socket, write_element,
 };
 use skep_testkit::Netns;
 
@@ -196,6 +196,58 @@ fn flows_survive_the_takeover_and_the_way_back() {
     returned("pod1");
     assert_eq!(ask(&socket).unwrap().0, "pod1");
     assert!(world.datapath().inspect().programs().unwrap().is_empty());
+}
+
+#[test]
+fn inherited_udp_flows_expire_without_a_daemon_unless_they_are_used() {
+    const SECOND_NS: u64 = 1_000_000_000;
+    let world = observing();
+    let outside = world.outside(|| datagrams_at(&world.client, 0, NODE_PORT));
+    let unconnected = udp_socket(&world.pods[0].netns);
+    let servers = || {
+        [
+            ask(&outside).unwrap().0,
+            ask_udp(&unconnected, VIP).unwrap().0,
+        ]
+    };
+    assert_eq!(servers(), ["pod1"; 2]);
+    on_node(&world, |datapath, pods| {
+        datapath.serve(pods, &HashSet::new())
+    });
+    on_node(&world, |_, _| disable_kube_proxy_rules());
+
+    let flows = || {
+        let mut flows = read_elements::<INHERITED>(world.pin_dir()).unwrap();
+        flows.retain(|(key, _)| key.proto == PROTO_UDP);
+        flows
+    };
+    let expiring_after = |time_ns| {
+        let expiries = flows().into_iter().map(|(_, flow)| flow.expires_ns);
+        expiries.filter(|it| *it > time_ns).count()
+    };
+    let expire_at = |expires_ns| {
+        for (key, flow) in flows() {
+            let flow = Inherited { expires_ns, ..flow };
+            write_element(world.pin_dir(), &INHERITED, &key, &flow).unwrap();
+        }
+    };
+    // The pod's flow has a key with its address, and one with its namespace.
+    assert_eq!(expiring_after(now_ns()), 3);
+
+    expire_at(1);
+    on_node(&world, Datapath::prune_inherited);
+    assert_eq!(expiring_after(now_ns()), 3, "the daemon renews flows");
+
+    let soon_ns = now_ns() + 28 * SECOND_NS;
+    expire_at(soon_ns);
+    assert_eq!(servers(), ["pod1"; 2]);
+    assert_eq!(expiring_after(soon_ns), 2, "packets renew flows");
+
+    expire_at(0);
+    assert_eq!(servers(), ["pod1"; 2], "entries of Skep 0.3 do not expire");
+
+    expire_at(1);
+    assert_eq!(servers(), ["pod2"; 2]);
 }
 
 #[test]

@@ -35,7 +35,7 @@ use crate::step::{Step, Stop, pass_if};
 use crate::table::address::{find_egress, is_host_local, is_pod_ip, remote_flags};
 use crate::table::backend::admit_backend;
 use crate::table::conntrack::retire_connection;
-use crate::table::inherited::is_inherited;
+use crate::table::inherited::renew_inherited;
 use crate::table::service::{Services, has_local_server};
 use crate::table::session::{add_to_session, find_call, find_client_interface};
 
@@ -568,5 +568,5 @@ fn is_for_kube_proxy(cx: &Context) -> bool {
     is_untranslated
         && (cx.is_on(ConfigFlags::DRAINING | ConfigFlags::DETACHED)
             || is_unlisted
-            || (!cx.flow.is_syn() && is_inherited(&cx.flow.tuple)))
+            || (!cx.flow.is_syn() && renew_inherited(&cx.flow.tuple)))
 }
