@@ -139,6 +139,10 @@ fn a_cluster_whose_processes_were_all_killed_comes_back() -> Result<()> {
     test.cluster.kill()?;
     test.cluster.kill_processes()?;
     test.cluster.restart()?;
+    // Until the node has started, it and its pods are still ready in the API.
+    let restarted = "--for=jsonpath={.status.containerStatuses[0].restartCount}=1";
+    test.cluster
+        .kubectl(&["wait", "pods", "--all", restarted, "--timeout=3m"])?;
     test.cluster.kubectl(ROLLOUT)?;
     test.wait_until("an answer of the new containers", || {
         ask(&test).is_ok_and(|name| name.starts_with("echo-"))
