@@ -255,7 +255,7 @@ fn a_store_without_space_keeps_addresses_and_takes_revocations_and_wakes() -> Re
         "kube-node-lease",
         &name,
         "-o",
-        "jsonpath={..uid}",
+        "jsonpath={.metadata.uid}",
     ];
     let before = test.fleet.kubectl(&lease)?;
     test.wait_for(&["pods", "-l", "app=wiki", "-o", "name"], str::is_empty)?;
@@ -281,7 +281,7 @@ fn a_store_without_space_keeps_addresses_and_takes_revocations_and_wakes() -> Re
     // Now deletions are refused too, for longer than a takeover and an announcement last.
     disk.fill_leaving(16 << 20)?;
     std::thread::sleep(std::time::Duration::from_secs(6));
-    let holder = test.fleet.kubectl(&lease)?;
+    let after = test.fleet.kubectl(&lease)?;
     router
         .command("ip")?
         .args(["neighbor", "flush", "to", WEB[0]])
@@ -289,7 +289,7 @@ fn a_store_without_space_keeps_addresses_and_takes_revocations_and_wakes() -> Re
     let _may_be_asleep = ask(&router, WEB[0], "/name");
     let neighbor = read(router.command("ip")?.args(["neighbor", "show", WEB[0]]))?;
     disk.free()?;
-    assert_eq!(holder, before);
+    assert_eq!(after, before, "the Lease was deleted");
     assert!(neighbor.contains("lladdr"), "{neighbor}");
     answers()
 }
