@@ -30,9 +30,10 @@ pub(super) async fn compare(
     let mut generator = Generator::new(schemas, seed);
     let mut lines = Vec::new();
     let mut accepted = resource.seeds(requests, schemas, "b1")?;
-    let [_, stored] = resource
+    let [_, mut stored] = resource
         .create(servers, &resource.seeds(requests, schemas, "b2")?[0])
         .await?;
+    forget_transition_times(&mut stored);
     let collection = format!("{}?dryRun=All", resource.collection);
     let path = resource.path_of(&stored);
     for _ in 0..options.objects * if kind.name == "Pod" { 10 } else { 1 } {
@@ -77,6 +78,21 @@ pub(super) async fn compare(
         }
     }
     Ok(lines)
+}
+
+/// A patch that replaces the conditions would have upstream's times. They would be a change for
+/// Skep alone, and only if a second passed between the two creations.
+fn forget_transition_times(object: &mut Value) {
+    let conditions = object.pointer_mut("/status/conditions");
+    for condition in conditions
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+    {
+        if let Some(time) = condition.get_mut("lastTransitionTime") {
+            *time = json!("2020-01-01T00:00:00Z");
+        }
+    }
 }
 
 fn describe(change: &Difference<'_>) -> String {
