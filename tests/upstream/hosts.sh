@@ -44,6 +44,9 @@ check_addresses() {
     eventually is_open 192.168.2.2
     is_closed 192.168.1.2
 }
+# The restarted kube-proxy is ready before it has replaced its rules. A request that the old ones served would count as a path in use.
+has_new_rules() { on 2 nft list ruleset 2>/dev/null | grep 192.168.2.2 >/dev/null; }
+eventually has_new_rules
 check_addresses
 docs "Take over" 2
 check_addresses
