@@ -1,5 +1,5 @@
 apiVersion: gateway.networking.k8s.io/v1
-date: "2027-01-09T17:35:38Z"
+date: "2027-01-10T00:41:15Z"
 gatewayAPIChannel: standard
 gatewayAPIVersion: v1.6.1
 implementation:
