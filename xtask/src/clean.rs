@@ -29,7 +29,7 @@ pub(crate) fn run() -> Result<()> {
         if upstream::exists(&name) {
             shell::run(&mut upstream::script(&name, "down")?)?;
         }
-        fleet::remove(&name, &build::skep(Profile::Dev))?;
+        fleet::remove(&name, &cluster::skep_of(&name))?;
         remove(&name, &build::skep(Profile::Dev))?;
     }
     crate::test::remove_program_pool()

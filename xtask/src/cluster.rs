@@ -1,10 +1,11 @@
 //! Starts `skep_testkit` clusters from this checkout's build.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use skep_testkit::cluster::{Artifacts, Cluster};
+use skep_testkit::fleet;
 
 use crate::build::{self, Profile};
 use crate::{image, kubectl, paths};
@@ -32,6 +33,12 @@ pub(crate) fn given_artifacts(directory: &Path) -> Result<Artifacts> {
         images: image::archives_beside(&skep)?,
         skep,
     })
+}
+
+/// The `skep` for commands on an existing cluster: the one that started it, if that is known, and
+/// otherwise the development build.
+pub(crate) fn skep_of(name: &str) -> PathBuf {
+    fleet::binary(name).unwrap_or_else(|| build::skep(Profile::Dev))
 }
 
 /// Starts a cluster from this checkout's artifacts.

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use skep_testkit::cluster::{Artifacts, kubeconfig, state_dir};
 use skep_testkit::fleet::{self, Family, Fleet, Options};
 
-use crate::build::{self, Profile};
+use crate::build;
 use crate::shell::say;
 use crate::{cluster, kubectl, upstream};
 
@@ -142,10 +142,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             }
         };
     }
-    let open = || Fleet::open(name, &binaries()?);
+    let open = || Fleet::open(name, &binaries(name)?);
     match &args.verb {
         Verb::Up(up) => start(name, up)?,
-        Verb::Down => fleet::remove(name, &build::skep(Profile::Dev))?,
+        Verb::Down => fleet::remove(name, &cluster::skep_of(name))?,
         Verb::Kubeconfig => {
             open()?;
             println!("{}", kubeconfig(name).display());
@@ -167,16 +167,16 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 }
 
 /// The artifacts for a cluster that runs already.
-fn binaries() -> Result<Artifacts> {
+fn binaries(name: &str) -> Result<Artifacts> {
     Ok(Artifacts {
-        skep: build::skep(Profile::Dev),
+        skep: cluster::skep_of(name),
         kubectl: kubectl::path()?,
         images: Vec::new(),
     })
 }
 
 fn link(clusters: [&str; 2], tunnel: bool) -> Result<ExitCode> {
-    let artifacts = binaries()?;
+    let artifacts = binaries(clusters[0])?;
     fleet::connect(&artifacts, clusters, !tunnel)?;
     let path = if tunnel { "tunnel" } else { "routed" };
     let mut link = fleet::cluster_command(&artifacts, "link", clusters)?;
@@ -186,7 +186,7 @@ fn link(clusters: [&str; 2], tunnel: bool) -> Result<ExitCode> {
 fn start(name: &str, up: &Up) -> Result<()> {
     let profile = up.build.profile();
     if up.upstream {
-        fleet::remove(name, &build::skep(Profile::Dev))?;
+        fleet::remove(name, &cluster::skep_of(name))?;
         ensure!(
             !state_dir(name).exists(),
             "{} exists: choose another --name",

@@ -52,6 +52,12 @@ pub fn exists(name: &str) -> bool {
     Record::path(name).exists()
 }
 
+/// The `skep` that started the cluster with this name, unless the cluster or the file is gone.
+#[must_use]
+pub fn binary(name: &str) -> Option<PathBuf> {
+    Record::load(name).ok()?.skep.filter(|skep| skep.exists())
+}
+
 impl Fleet {
     /// Creates the network, starts the control plane and the nodes, and returns when all are Ready.
     /// First removes what an earlier cluster with this name left behind.
@@ -75,6 +81,7 @@ impl Fleet {
         let record = Record {
             name: name.to_owned(),
             options,
+            skep: Some(artifacts.skep.clone()),
             processes: BTreeMap::new(),
         };
         record.save()?;

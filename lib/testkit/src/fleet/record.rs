@@ -122,6 +122,8 @@ impl Default for Options {
 pub(super) struct Record {
     pub(super) name: String,
     pub(super) options: Options,
+    /// The binary that started the cluster.
+    pub(super) skep: Option<PathBuf>,
     /// The processes, by the name of their node or control plane.
     pub(super) processes: BTreeMap<String, BackgroundProcess>,
 }

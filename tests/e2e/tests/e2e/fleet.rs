@@ -8,8 +8,8 @@ use std::process::Output;
 
 use anyhow::{Context as _, Result};
 use skep_e2e::{Lines, TestFleet, WITHIN};
-use skep_testkit::fleet::{Family, Options, SERVER};
-use skep_testkit::shared::PAIR_NODES;
+use skep_testkit::fleet::{Family, Options, SERVER, binary};
+use skep_testkit::shared::{PAIR, PAIR_NODES};
 use skep_testkit::wait_until;
 use tempfile::NamedTempFile;
 
@@ -101,6 +101,8 @@ fn node_field(test: &TestFleet, node: &str, path: &str) -> Result<String> {
 #[test]
 fn pods_of_two_nodes_reach_each_other() -> Result<()> {
     let test = TestFleet::in_turn()?;
+    // `./x cluster exec` and `down` need it.
+    assert_eq!(binary(PAIR), Some(skep_e2e::skep()?));
     let [one, two] = PAIR_NODES.map(str::to_owned);
     for node in [&one, &two] {
         test.wait_for(
