@@ -276,14 +276,16 @@ fn policies_take_a_snat_address_for_its_node() {
             .collect();
         set_policy(other, json!({"ingress": [{"from": peers}]}));
     };
-    let addresses = entry.spec.addresses.iter();
-    allow(
-        addresses
-            .map(|it| ipnet::IpNet::from(*it).to_string())
-            .collect(),
-    );
+    let allow_node = || {
+        let addresses = entry.spec.addresses.iter();
+        allow(
+            addresses
+                .map(|it| ipnet::IpNet::from(*it).to_string())
+                .collect(),
+        );
+    };
 
-    let _streams = [0, 1].map(|family| overflow(&cluster, node_port(&cluster, family)));
+    allow_node();
     let sockets = [0, 1].map(|family| {
         let sockets =
             [(); 2].map(|()| datagrams_at(&cluster.outside, 0, node_port(&cluster, family)));
@@ -304,7 +306,11 @@ fn policies_take_a_snat_address_for_its_node() {
         assert_dropped(other, Metric::DropIngressPolicy, socket);
     }
 
-    // Neither does a rule against all pods deny one.
+    // TCP comes after the drops are counted: a delayed ACK or a retransmission would add to them.
+    allow_node();
+    let _streams = [0, 1].map(|family| overflow(&cluster, node_port(&cluster, family)));
+
+    // A rule against all pods denies no client from outside.
     let deny = json!({"action": "Deny", "from": [{"namespaces": {}}]});
     set_policy(
         other,
