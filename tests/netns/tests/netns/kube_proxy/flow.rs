@@ -4,10 +4,11 @@
 //! pass that CPU's backlog queue, so silence is an empty queue and needs no timeout.
 //!
 //! An answer starts with the flow's state: `new` for a TCP handshake, `empty` if the Service has no
-//! backends, `expired` for a server's datagram after the timeout, `readdressed` for one after the
-//! node has lost the flow's address, `inherited` if an earlier pod has had the UDP flow, or else
-//! `live`. It omits what a proxy may choose: the backend among those of a node, and the number of a
-//! changed port. For TCP, it ends with a semicolon and the state of the connection's entry.
+//! backends, `expired` for a server's datagram after the timeout, `displaced` for such a one if a
+//! Service's flow may have taken the port, `readdressed` for one after the node has lost the flow's
+//! address, `inherited` if an earlier pod has had the UDP flow, or else `live`. It omits what a
+//! proxy may choose: the backend among those of a node, and the number of a changed port. For TCP,
+//! it ends with a semicolon and the state of the connection's entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
@@ -252,12 +253,11 @@ impl<'a> Player<'a> {
             }
             Err(_) => {}
         }
-        let state = self
-            .marks
-            .get(&key)
-            .copied()
-            .filter(|_| state == "live")
-            .unwrap_or(state);
+        let state = match state {
+            "live" => self.marks.get(&key).copied().unwrap_or(state),
+            "expired" if self.shares_port_with_service(key) => "displaced",
+            _ => state,
+        };
 
         // The entry of a connection that has failed to open, or has lost its route, depends on
         // which packets got as far as the table.
@@ -267,6 +267,15 @@ impl<'a> Player<'a> {
             .flatten()
             .map_or_else(String::new, |entry| format!("; {entry}"));
         format!("{state} {}{entry}", answer.unwrap_or_else(|error| error))
+    }
+
+    /// Whether a pod's direct flow to a backend has the port of a flow to a Service.
+    fn shares_port_with_service(&self, key: Key<'a>) -> bool {
+        let ["pod" | "mesh", port, _, "local" | "remote", "direct"] = key else {
+            return false;
+        };
+        let services = ["near", "far", "twin"];
+        services.iter().any(|it| self.ports[port].contains(it))
     }
 
     /// Sends bulk data. Then an end may abort the connection, while more data is on its way.
