@@ -29,6 +29,8 @@ const PREFIX: &str = "skep-bench-";
 const PATHS: [&str; 2] = ["same-node", "other-node"];
 /// The pods of service proxies. Beside kube-proxy, Skep only observes.
 const PROXIES: [&str; 2] = ["kube-proxy-", "skep-network-"];
+/// The chart's other pods, whose names start like those of its proxy.
+const CONTROLLER: &str = "skep-network-controller-";
 /// Reasons of a waiting container that need the user's action.
 const FATAL: [&str; 5] = [
     "ImagePullBackOff",
@@ -295,15 +297,7 @@ impl Run<'_> {
         )?;
         let each = |list: &Value| list.as_array().cloned().unwrap_or_default();
         let pods = each(&summary["pods"]);
-        let is_named = |pod: &Value, prefix: &str| {
-            pod["podRef"]["name"]
-                .as_str()
-                .is_some_and(|it| it.starts_with(prefix))
-        };
-        let Some(pod) = PROXIES
-            .iter()
-            .find_map(|prefix| pods.iter().find(|pod| is_named(pod, prefix)))
-        else {
+        let Some(pod) = find_proxy(&pods) else {
             return Ok(());
         };
         for (metric, field) in [
@@ -465,6 +459,16 @@ fn remove(api: &Api, namespace: &str) -> Result<()> {
         })
 }
 
+/// The service proxy among the pods of a kubelet's summary.
+fn find_proxy(pods: &[Value]) -> Option<&Value> {
+    PROXIES.iter().find_map(|prefix| {
+        pods.iter().find(|pod| {
+            let name = pod["podRef"]["name"].as_str().unwrap_or_default();
+            name.starts_with(prefix) && !name.starts_with(CONTROLLER)
+        })
+    })
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -513,5 +517,19 @@ mod tests {
             "--nodes takes one or two different nodes"
         );
         assert!(chosen(&all[..3], &[]).starts_with("no Linux node is Ready"));
+    }
+
+    #[test]
+    fn the_proxy_is_kube_proxy_or_the_charts_daemon() {
+        let pods = [
+            "skep-network-controller-7855869c54-t6z2p",
+            "skep-network-x7k2p",
+            "kube-proxy-worker-1",
+        ]
+        .map(|name| json!({"podRef": {"name": name}}));
+
+        assert_eq!(find_proxy(&pods), Some(&pods[2]));
+        assert_eq!(find_proxy(&pods[..2]), Some(&pods[1]));
+        assert_eq!(find_proxy(&pods[..1]), None);
     }
 }
