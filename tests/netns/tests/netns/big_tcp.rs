@@ -10,8 +10,8 @@ use nix::sys::socket::{
 use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netns::{
-    Cluster, INTERFACE, OUTSIDE, OUTSIDE_V6, Setup, call, call_at, require, there_and_back,
-    write_sysctl,
+    Cluster, INTERFACE, OUTSIDE, OUTSIDE_V6, Setup, call, call_at, on_one_cpu, require,
+    there_and_back, write_sysctl,
 };
 use skep_testkit::{Netns, wait_until};
 
@@ -107,6 +107,12 @@ fn ipv6_crosses_the_tunnel() {
 
 /// `family` is 0 for IPv4, and 1 for IPv6.
 fn forwards_and_translates(routing: RoutingMode, family: usize) {
+    // On a veth, two CPUs may track one end's segments at once, and lose a number (ADR 372). Its
+    // ACK is then outside the window, which would look like a wrong length.
+    on_one_cpu(|| transfer_on_all_paths(routing, family));
+}
+
+fn transfer_on_all_paths(routing: RoutingMode, family: usize) {
     // Older kernels accept the size for IPv4, and ignore it.
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     let is_old = release.starts_with("6.1.") || release.starts_with("6.2.");

@@ -7,7 +7,7 @@ use skep_bpf::{FlowVerdict, FlowWatch, KernelDrops, Metric, WATCHES_MAX, reason_
 use skep_netmodel::Protocol;
 use skep_netns::{
     Cluster, Member, OUTSIDE, OUTSIDE_V6, Setup, ask, backend, call, cluster_ip, datagrams,
-    datagrams_at, node_port, service, there_and_back, write_sysctl,
+    datagrams_at, node_port, on_one_cpu, service, there_and_back, write_sysctl,
 };
 use skep_testkit::{Netns, wait_until};
 use socket2::{Domain, Socket, Type};
@@ -124,6 +124,11 @@ fn a_wrong_target_port_is_kept_with_its_service() {
 
 #[test]
 fn the_node_of_a_drop_counts_it_once_with_the_kernels_reason() {
+    // Several CPUs reorder a flow on a veth, and the kernel then drops segments of its own accord.
+    on_one_cpu(count_drops);
+}
+
+fn count_drops() {
     let cluster = Cluster::new(&Setup::default());
     let node = &cluster.nodes[0];
     let pod = cluster.pod(0, 0);

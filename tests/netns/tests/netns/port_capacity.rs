@@ -12,7 +12,7 @@ use skep_cni::SNAT_ADDRESSES_DEFAULT;
 use skep_netmodel::RoutingMode::{Native, Vxlan};
 use skep_netns::{
     Cluster, INTERFACE, OUTSIDE, POD_PORT, Server, Setup, ask, assert_dropped, backend, call_at,
-    call_from, datagrams_at, moved, there_and_back,
+    call_from, datagrams, datagrams_at, moved, there_and_back,
 };
 use skep_testkit::Netns;
 
@@ -334,6 +334,11 @@ fn a_snat_address_refuses_packets_without_a_connection() {
             ..scarce()
         });
         let node = &cluster.nodes[0];
+        // Slow neighbor discovery would repeat a SYN, and both would be counted.
+        for address in cluster.pod(0, 0).addresses {
+            ask(&datagrams(&cluster.pod(1, 0).netns, 0, address)).unwrap();
+        }
+
         for prefix in &node.spec.snat_prefixes {
             let to = SocketAddr::new(prefix.broadcast(), 10_000);
             let call = || call_at(&cluster.pod(1, 0).netns, to).unwrap_err().kind();

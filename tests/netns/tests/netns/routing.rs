@@ -38,11 +38,12 @@ fn all_reach_all(cluster: &Cluster) {
 
 fn past_the_stacks(routing: RoutingMode, sent: Metric) {
     let cluster = cluster(routing);
-    all_reach_all(&cluster);
     let a = &cluster.nodes[0];
     let b = &cluster.nodes[1];
     for address in cluster.pod(1, 0).addresses {
         let socket = datagrams(&cluster.pod(0, 0).netns, 0, address);
+        // The first packets wait for their neighbors.
+        ask(&socket).unwrap();
         let rises = |node, metric| {
             moved(node, metric, || {
                 (0..10).for_each(|_| drop(ask(&socket).unwrap()));
@@ -66,6 +67,9 @@ fn past_the_stacks(routing: RoutingMode, sent: Metric) {
             (0, 0)
         );
     }
+
+    // TCP comes after the packets are counted: a late FIN or ACK would add to them.
+    all_reach_all(&cluster);
     // Pods send multicast group reports, which are dropped.
     let expected = |metric: Metric| !metric.is_drop() || metric == Metric::DropNotUnicast;
     let counters = a.datapath().inspect().counters().unwrap();
