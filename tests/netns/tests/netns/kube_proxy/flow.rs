@@ -50,6 +50,8 @@ struct Player<'a> {
     renewed: BTreeMap<Key<'a>, Instant>,
     /// The source ports so far, each with its users. Only a single user must keep its port.
     ports: BTreeMap<&'a str, BTreeSet<&'a str>>,
+    /// The clients and source ports of the UDP flows to Services so far.
+    to_services: BTreeSet<[&'a str; 2]>,
     /// The TCP flows that their clients have not closed, and whether their backends or routes have
     /// changed. netfilter may give their old translation to the next connection.
     unclosed: BTreeMap<Key<'a>, bool>,
@@ -94,6 +96,7 @@ pub(super) fn play(history: &History, kube_proxy: Option<&str>) -> Vec<String> {
         servers,
         renewed,
         ports,
+        to_services: BTreeSet::new(),
         unclosed,
         peers,
         marks,
@@ -207,6 +210,9 @@ impl<'a> Player<'a> {
             key[0]
         };
         self.ports.entry(key[1]).or_default().insert(user);
+        if !is_tcp && matches!(key[3], "near" | "far" | "twin") {
+            self.to_services.insert([key[0], key[1]]);
+        }
         if has_expired && verb == "send" {
             self.flows.remove(&key);
         }
@@ -269,13 +275,13 @@ impl<'a> Player<'a> {
         format!("{state} {}{entry}", answer.unwrap_or_else(|error| error))
     }
 
-    /// Whether a pod's direct flow to a backend has the port of a flow to a Service.
+    /// Whether a pod's direct flow to a backend has the port of one of its own flows to a Service.
+    /// The Service's backend must not matter, because each proxy makes its own choice.
     fn shares_port_with_service(&self, key: Key<'a>) -> bool {
-        let ["pod" | "mesh", port, _, "local" | "remote", "direct"] = key else {
+        let ["pod" | "mesh", _, _, "local" | "remote", "direct"] = key else {
             return false;
         };
-        let services = ["near", "far", "twin"];
-        services.iter().any(|it| self.ports[port].contains(it))
+        self.to_services.contains(&[key[0], key[1]])
     }
 
     /// Sends bulk data. Then an end may abort the connection, while more data is on its way.
