@@ -574,6 +574,21 @@ fn spawn_piped(mut command: Command, log: &PathBuf) -> Result<Process> {
 /// Removes what kube-proxy left in every mode, and keeps what the kubelet and network plugins
 /// created.
 #[test]
+fn the_chart_explains_a_value_that_an_upgrade_has_left_out() -> Result<()> {
+    // A null removes the default, as `--reuse-values` does for a value that is new.
+    for value in ["chained", "multicluster", "scaleToZero"] {
+        let output = Command::new(tool("SKEP_HELM")?)
+            .args(["template", "skep", CHART, "--namespace=kube-system"])
+            .arg(format!("--set=server=https://{NODE_IP}:6443,{value}=null"))
+            .output()?;
+        let error = String::from_utf8_lossy(&output.stderr);
+        let advice = format!("{value} is missing: upgrade with --reset-then-reuse-values");
+        assert!(error.contains(&advice), "{error}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_former_kube_proxy_is_cleaned_up() -> Result<()> {
     let netns = Netns::create(&format!("skx{}-old", std::process::id()))?;
     let run = |program: &str, line: &str| -> Result<String> {
