@@ -16,6 +16,7 @@ use crate::{build, paths};
 pub(crate) const BINARY: &str = "kubectl-skep";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const MANIFEST: &str = "skep.yaml";
+/// For linux/amd64. Other platforms have other sizes, which must not fail a release.
 const BINARY_BYTES_MAX: u64 = 20_000_000;
 const SYSTEMS: [&str; 3] = ["darwin", "linux", "windows"];
 
@@ -148,7 +149,7 @@ fn pack(binary: &Binary, url: &str, out: &Path) -> Result<Value> {
     let copy = work.path().join(&name);
     let size = fs::copy(path, &copy).with_context(|| format!("read {}", path.display()))?;
     ensure!(
-        size <= BINARY_BYTES_MAX,
+        os != "linux" || arch != "amd64" || size <= BINARY_BYTES_MAX,
         "{} has {size} bytes, more than {BINARY_BYTES_MAX}: build it with --profile=plugin",
         path.display()
     );
