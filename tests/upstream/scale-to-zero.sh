@@ -163,12 +163,13 @@ test_mode() {
     says "not in the chart's scaleToZero.namespaces" sleeper unlisted deployment -n default
 
     step "Workloads sleep despite their probes, but not while they are used"
-    k exec client-1 -- sh -c "touch /used; while [ -e /used ]; do wget -qO /dev/null $(field service/web .spec.clusterIP)/name; touch /called; sleep 1; done" &
+    k exec client-1 -- sh -c "touch /used; while [ -e /used ]; do wget -qO /dev/null $(field service/web .spec.clusterIP)/name && touch /called; sleep 1; done" &
     eventually k exec client-1 -- rm /called
     for each in web "${CALLERS[@]}" closed spoiled; do sleeper "$each" >/dev/null; done
     sleeper store statefulset
     asleep "${CALLERS[@]}" spoiled store
-    fails grep ScaledToZero <<<"$(k get events --field-selector involvedObject.name=web)"
+    events=$(k get events --field-selector involvedObject.name=web)
+    fails grep ScaledToZero <<<"$events"
     k exec client-1 -- rm /used
     wait $!
     [ "$(get deployment/unlisted .spec.replicas)" = 1 ]
