@@ -27,11 +27,13 @@ mod scrape;
 mod server;
 mod store;
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use skep_benchmark::{Results, table, write_report};
 use skep_testkit::cluster::Artifacts;
 
@@ -85,6 +87,17 @@ enum Benchmark {
     Store,
 }
 
+impl Args {
+    /// The binaries whose processes are measured.
+    fn binaries(&self) -> impl Iterator<Item = &PathBuf> {
+        let etcd = match &self.benchmark {
+            Benchmark::Api { etcd } => Some(etcd),
+            _ => None,
+        };
+        [&self.skep].into_iter().chain(&self.peer).chain(etcd)
+    }
+}
+
 fn main() -> Result<()> {
     let matches = Args::command().get_matches();
     let command = Args::command();
@@ -119,6 +132,10 @@ fn main() -> Result<()> {
     if let Some(peer) = &args.peer {
         results.host.add_tool(&peer.to_string_lossy(), "--version");
     }
+    for binary in args.binaries() {
+        evict(binary).with_context(|| format!("evict {} from the page cache", binary.display()))?;
+    }
+
     measure(&args, &mut results)?;
     results.end();
     println!(
@@ -127,6 +144,18 @@ fn main() -> Result<()> {
         write_report(&results, &args.out)?.display()
     );
     Ok(results.write(&args.out.join("results.json"))?)
+}
+
+/// Removes a binary from the page cache, as a reboot would.
+///
+/// A page fault maps the whole folio around the page, so the RSS of a process depends on the sizes
+/// of the reads and writes that have brought its binary into the cache.
+fn evict(binary: &Path) -> Result<()> {
+    let file = File::open(binary)?;
+    // Dirty pages would stay.
+    file.sync_data()?;
+    posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+    Ok(())
 }
 
 fn measure(args: &Args, results: &mut Results) -> Result<()> {
