@@ -130,7 +130,12 @@ impl<'a> Lab<'a> {
             match programmed.and_then(|()| hosts.route(holding)?.hold(HELD_MAX)) {
                 Ok(held) => {
                     check_interrupted()?;
-                    world.add(subject.name(), "held_connections", Unit::Count, held as f64);
+                    world.add(
+                        subject.name(),
+                        "held_connections",
+                        Unit::Connections,
+                        held as f64,
+                    );
                     ready.push((subject, site));
                 }
                 Err(error) => leave_out(world, subject, &error)?,

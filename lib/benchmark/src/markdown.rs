@@ -165,9 +165,8 @@ fn contest<'a>(results: &Results, rows: &[&'a Row], noise: &Noise) -> Option<Con
         .filter(|row| contender.is_none_or(|name| *name == row.subject))
         .min_by_key(|row| row.subject.len())
         .filter(|row| row.unit != Unit::Ratio)?;
-    // All other counts are of failures.
-    let is_capacity = ours.metric == "held_connections";
-    let more_is_better = ours.unit.more_is_better().unwrap_or(is_capacity);
+    // The counts that peers have too are of failures.
+    let more_is_better = ours.unit.more_is_better().unwrap_or(false);
     let cost = |value: f64| if more_is_better { value.recip() } else { value };
     let peer = peers
         .into_iter()
@@ -207,7 +206,7 @@ mod tests {
             ("time", Unit::Seconds, [4.0, 8.0, 1.0, 2.0]),
             ("rate", Unit::PerSecond, [1.0, 8.0, 9.0, 2.0]),
             ("failures", Unit::Count, [0.0, 8.0, 0.0, 2.0]),
-            ("held_connections", Unit::Count, [1.0, 4.0, 9.0, 8.0]),
+            ("held", Unit::Connections, [1.0, 4.0, 9.0, 8.0]),
         ] {
             let subjects = ["a", "b", "direct", "skep"].into_iter().zip(values);
             run.rows.extend(
@@ -220,7 +219,7 @@ mod tests {
 | `time` |  | 2 s | 4 s | 8 s | 1 s | 0.500 | 6 |
 | `rate` |  | 2/s | 1/s | 8/s | 9/s | **0.250** | 6 |
 | `failures` |  | 2 | 0 | 8 | 0 | **worse** | 6 |
-| `held_connections` |  | 8 | 1 | 4 | 9 | 2.000 | 6 |";
+| `held` |  | 8 | 1 | 4 | 9 | 2.000 | 6 |";
         assert_eq!(markdown(&run).split("\n\n").next(), Some(expected));
     }
 }

@@ -51,7 +51,7 @@ pub(crate) fn scaled(value: f64, unit: Unit) -> String {
         ],
         Unit::PerSecond => &[(1.0, "/s"), (1e3, "k/s"), (1e6, "M/s"), (1e9, "G/s")],
         Unit::Gigabits => &[(1e-3, "Mbit/s"), (1.0, "Gbit/s")],
-        Unit::Count => &[(1.0, "")],
+        Unit::Count | Unit::Connections => &[(1.0, "")],
         Unit::Ratio => &[(1.0, "×")],
     };
     let factor = match unit {
@@ -72,7 +72,10 @@ pub(crate) fn scaled(value: f64, unit: Unit) -> String {
         .copied()
         .unwrap_or((1.0, ""));
     let number = short(base / size);
-    let close = matches!(unit, Unit::Count | Unit::Ratio | Unit::PerSecond);
+    let close = matches!(
+        unit,
+        Unit::Count | Unit::Connections | Unit::Ratio | Unit::PerSecond
+    );
     if value == 0.0 {
         "0".to_owned()
     } else if close {

@@ -28,6 +28,9 @@ pub enum Unit {
     /// A count, e.g. of failed connections or instructions.
     #[serde(rename = "1")]
     Count,
+    /// Connections that a subject holds at once.
+    #[serde(rename = "connections")]
+    Connections,
     /// A count per second.
     #[serde(rename = "1/s")]
     PerSecond,
@@ -50,6 +53,7 @@ impl Unit {
             Unit::Bytes => "B",
             Unit::Mebibytes => "MiB",
             Unit::Count => "1",
+            Unit::Connections => "connections",
             Unit::PerSecond => "1/s",
             Unit::Gigabits => "Gbit/s",
             Unit::Ratio => "ratio",
@@ -63,7 +67,7 @@ impl Unit {
                 Some(false)
             }
             Unit::Bytes | Unit::Mebibytes => Some(false),
-            Unit::PerSecond | Unit::Gigabits => Some(true),
+            Unit::Connections | Unit::PerSecond | Unit::Gigabits => Some(true),
             Unit::Count | Unit::Ratio => None,
         }
     }
@@ -82,7 +86,17 @@ mod tests {
     #[test]
     fn names_are_those_of_the_schema() {
         for name in [
-            "ns", "us", "ms", "s", "B", "MiB", "1", "1/s", "Gbit/s", "ratio",
+            "ns",
+            "us",
+            "ms",
+            "s",
+            "B",
+            "MiB",
+            "1",
+            "connections",
+            "1/s",
+            "Gbit/s",
+            "ratio",
         ] {
             let unit: Unit = serde_json::from_value(name.into()).unwrap();
             assert_eq!(unit.name(), name);

@@ -51,10 +51,10 @@ const HEADLINES: [Headline; 10] = [
         settings: "family=IPv4 services=10000 path=other-node",
     },
     Headline {
-        label: "Applying one changed endpoint",
-        benchmark: "dispatch",
-        metric: "program_one",
-        settings: "family=IPv4 services=10000",
+        label: "Reaching a changed endpoint, with the chart",
+        benchmark: "chart",
+        metric: "changed_endpoint",
+        settings: "",
     },
     Headline {
         label: "CPU time for a packet from outside, with XDP",
@@ -69,7 +69,7 @@ const HEADLINES: [Headline; 10] = [
         settings: "family=IPv4",
     },
     Headline {
-        label: "Answering DNS queries",
+        label: "Answering DNS queries, 32 at a time",
         benchmark: "dns",
         metric: "queries",
         settings: "outstanding=32",
@@ -145,8 +145,9 @@ fn outdated(root: &Path) -> Result<Vec<(PathBuf, String)>> {
     {
         let text = format!(
             "{}\n\
-             The first five rows are with 10,000 Services. A speedup above 1 means that Skep is \
-             faster, and `≈` marks one within the noise.\n\
+             The first four rows are of Skep's own pod network with 10,000 Services, and the fifth \
+             has 2,000. Cilium ran without XDP.\n\
+             A speedup above 1 means that Skep is faster, and `≈` marks one within the noise. \
              Speedups are computed round by round.\n{build}\n{}See [all results]({PAGE}) and their method.\n",
             headlines(&runs),
             losses(&runs),
@@ -167,6 +168,8 @@ fn first_plot(dispatch: &Results) -> Result<String> {
     let cilium = cilium.map(|version| format!(" and Cilium {version}"));
     Ok(format!(
         "![{}](docs/results/dispatch/{}.svg)\n\n\
+         `skep` is Skep's own pod network, `skep-proxy` is Skep beside another CNI plugin, and \
+         `direct` uses no Service.\n\
          Measured with Skep {}{}. All hosts were network namespaces on one machine with {} CPUs, \
          so no real NIC was involved.\n",
         plot.title,
@@ -265,7 +268,12 @@ impl Headline {
 
 fn speedup(contest: &Contest) -> String {
     let about = if contest.is_certain { "" } else { "≈ " };
-    let decimals = if contest.advantage < 10.0 { 1 } else { 0 };
+    let decimals = match contest.advantage {
+        // One decimal would show a small loss as a tie.
+        ..1.0 => 2,
+        ..10.0 => 1,
+        _ => 0,
+    };
     format!("{about}{:.decimals$}×", contest.advantage)
 }
 
@@ -306,6 +314,7 @@ fn kind(run: &Results, row: &Row) -> &'static str {
     match row.unit {
         Unit::Bytes | Unit::Mebibytes => "memory",
         Unit::PerSecond | Unit::Gigabits => "throughput",
+        Unit::Connections => "capacity",
         Unit::Count | Unit::Ratio => "failures",
         _ if run.bench == "forward" || row.metric.ends_with("_cpu") => "CPU time",
         _ if row.metric.ends_with("_start") => "startup time",
@@ -434,5 +443,16 @@ mod tests {
         let runs = [(find("node").unwrap(), run)];
         assert!(headlines(&runs).ends_with("| 10 ms | 250 ms (peer) | 25× |\n"));
         assert_eq!(losses(&runs), "");
+    }
+
+    #[test]
+    fn a_small_loss_is_not_rounded_to_a_tie() {
+        let mut run = Results::begin("skep-bench", "node", "?");
+        let row = |(subject, ms)| {
+            Row::new(subject, "start_time", Unit::Milliseconds, vec![ms; 6]).with("pods", 1)
+        };
+        run.rows.extend([("skep", 100.0), ("peer", 97.0)].map(row));
+        let table = headlines(&[(find("node").unwrap(), run)]);
+        assert!(table.ends_with("0.97× |\n"), "{table}");
     }
 }
